@@ -86,6 +86,7 @@ class Background:
         self.rebalancer = Rebalancer(
             registry, replica.number, holdings.topology, proposer,
             is_proven=replica.proofs.has_all, keeps=self._keeps, disk_usage=disk_usage,
+            min_free_bytes=limits.min_free_bytes,
         )  # fmt: skip
         self.handoff = Handoff(
             registry, hints, limits, fallback, number=replica.number, alarms=replica.alarms

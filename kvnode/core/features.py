@@ -61,6 +61,8 @@ class FeatureLevel(IntEnum):
     """Release 0.4.0."""
     LATCHES = V0_4
     """Grants latches (kvnode.core.latches), and knows the keyspace setting `isolate_commands`."""
+    SUBSCRIBER_COUNTS = V0_4
+    """Reports its subscribers to other nodes (kvnode.runtime.redis.subscriber_counts)."""
     SUMMARIES = V0_4
     """Answers for the sizes and ranks of typed keys from memory (kvnode.core.summaries)."""
     REMNANTS = V0_4

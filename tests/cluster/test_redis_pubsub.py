@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import ssl
+from contextlib import ExitStack
 
 import pytest
+from redis import RedisCluster
 
 from kvclient import Right
 from kvclient.testing import Cluster
@@ -117,3 +119,15 @@ def test_rights_are_checked_on_the_subscribers_node_and_can_be_revoked():
             wait_for_topology(db)
             publisher.pipeline(["PUBLISH a 3", "PUBLISH b 4"])
             assert subscriber.receive() == [b"pmessage", b"*", b"b", b"4"]
+
+
+def test_plain_and_cluster_clients_count_the_subscribers_of_all_nodes(trio):
+    host, _, port = trio.node("n1").address.rpartition(":")
+    with ExitStack() as stack:
+        for name in trio.ids:
+            stack.enter_context(connect(trio, name))("SUBSCRIBE counted")
+        cluster = stack.enter_context(RedisCluster(host, int(port)))
+        assert cluster.pubsub_numsub("counted", target_nodes=cluster.ALL_NODES) == [(b"counted", 3)]
+        plain = stack.enter_context(connect(trio, "n2"))
+        plain("CLIENT SETINFO LIB-NAME plain")
+        assert plain("PUBSUB NUMSUB counted") == [b"counted", 3]

@@ -613,6 +613,8 @@ class RedisUser:
             if self._model.may("admin", keyspace if command.name == "FLUSHDB" else "default"):
                 return
             is_allowed = False
+        elif command.group == "diagnostics":
+            is_allowed = self._model.may("admin")
         elif command.name in REDIS_NAMES_A_CHANNEL:
             arguments[1] = channel = self._rng.choice(PREFIXES)
             if "PUBLISH" in command.name:

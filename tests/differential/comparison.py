@@ -8,10 +8,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 
-from kvnode.runtime.redis.table import COMMANDS
 from tests.differential import differences
 from tests.differential.families import FAMILIES, FAMILY_OF
-from tests.differential.family import Case, Effect
+from tests.differential.family import Case, Effect, row_of
 from tests.differential.generator import ABSOLUTE_MS, DATABASES, Batch, Generator
 from tests.differential.wire import Command, Connection, Reply, brief
 
@@ -152,7 +151,7 @@ class Comparison:
 
     def _report(self, case: Case) -> str:
         """Describe a difference, after the latest commands that used the same keys."""
-        keys = {*COMMANDS[case.name].keys.of(list(case.command))}
+        keys = {*row_of(case.command).keys.of(list(case.command))}
         lines = [
             f"connection {pair}: {brief(each.command)} -> {each.kvnode}"
             for pair, each in self._history

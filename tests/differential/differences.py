@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.settings import Limits
-from kvnode.runtime.redis.table import COMMANDS
 from kvnode.runtime.redis.typed.keys import TYPED_KEY_BYTES_MAX
 from tests.differential.families import FAMILIES
-from tests.differential.family import Case, Difference, Effect
+from tests.differential.family import Case, Difference, Effect, row_of
 from tests.differential.wire import Reply
 
 
 def _has_invalid_key(case: Case) -> bool:
-    keys = COMMANDS[case.name].keys.of(list(case.command))
+    keys = row_of(case.command).keys.of(list(case.command))
     is_invalid = any(not 1 <= len(key) <= KEY_BYTES_MAX for key in keys)
     return is_invalid and case.fails_with(b"ERR key must be 1 to")
 

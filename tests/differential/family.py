@@ -10,7 +10,14 @@ from enum import Enum, auto
 from random import Random
 from typing import Any, NamedTuple
 
+from kvnode.runtime.redis import table
 from tests.differential.wire import Command, Reply
+
+
+def row_of(command: Command) -> table.Command:
+    """Return a command's row in kvnode's table, even if its number of arguments is wrong."""
+    name = command[0].upper()
+    return table.COMMANDS.get(name) or table.SUBCOMMANDS[name][command[1].upper()]
 
 
 class Case(NamedTuple):
@@ -77,7 +84,8 @@ class Family(NamedTuple):
         before: a command that both servers get just before this one.
         after: a command that they get just after it.
         differences: the documented differences of these commands.
-        blocking: the commands that are never damaged, because they could then wait without end.
+        undamaged: the commands that are never damaged, because they could then wait without end,
+            or name another subcommand.
     """
 
     templates: Mapping[str, tuple[float, str]]
@@ -90,7 +98,7 @@ class Family(NamedTuple):
     before: Mapping[str, Command] = {}
     after: Mapping[str, Command] = {}
     differences: Sequence[Difference] = ()
-    blocking: Sequence[str] = ()
+    undamaged: Sequence[str] = ()
 
 
 def one_of(*choices: bytes) -> Callable[[Random], bytes]:

@@ -67,7 +67,9 @@ def data_commands() -> list[str]:
     assert catalog.GROUPS
     no_data = (Availability.LOCAL, Availability.REACHABLE)
     return [
-        each.name for each in all_commands() if each.keys.first or each.availability not in no_data
+        each.name.split()[0]
+        for each in all_commands()
+        if each.keys.first or each.availability not in no_data
     ]
 
 
@@ -124,7 +126,7 @@ class Generator:
                 # Otherwise a key that has taken another type would rarely return to its own.
                 commands.append((b"DEL", self._rng.choice(self._family.keys)))
             words = [self._spelled(name), *self._arguments(TEMPLATES[name][1])]
-            is_damaged = self._rng.random() < 0.1 and name not in self._family.blocking
+            is_damaged = self._rng.random() < 0.1 and name not in self._family.undamaged
             command = tuple(self._damaged(words) if is_damaged else words)
             before, after = self._family.before.get(name), self._family.after.get(name)
             commands += filter(None, (before, command, after))

@@ -36,4 +36,6 @@ def test_one_pass_of_concurrent_rounds_sends_every_command_that_has_keys(rng):
     groups = [group for each in rounds for program in each.programs for group in program]
     assert {group.form for group in groups} == set(Form)
     sent = {b"WATCH", *(command[0] for group in groups for command in group.commands)}
-    assert {each.name.encode() for each in all_commands() if each.keys != NO_KEYS} <= sent
+    assert {
+        each.name.encode().split()[0] for each in all_commands() if each.keys != NO_KEYS
+    } <= sent

@@ -28,6 +28,7 @@ _MARKS = {
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
 _UNPACK = "decompress it, or pipe it into `kvnode import -`"
+_SERVE = "start a server on it, and run `kvnode import redis://HOST:PORT`"
 _BINARY_FORMATS = {
     b"PK\x03\x04": "a ZIP archive or a workbook (.xlsx, .ods): unpack it, or save it as CSV",
     b"\xd0\xcf\x11\xe0": "an Excel workbook (.xls): save it as CSV",
@@ -35,6 +36,11 @@ _BINARY_FORMATS = {
     b"\x28\xb5\x2f\xfd": f"compressed with zstd: {_UNPACK}",
     b"\xfd7zXZ\0": f"compressed with xz: {_UNPACK}",
     b"SQLite format 3\0": "an SQLite database: write a table with `sqlite3 -header -csv`",
+    b"REDIS00": f"a Redis snapshot (RDB): {_SERVE}",
+    b"VALKEY0": f"a Valkey snapshot (RDB): {_SERVE}",
+    b"*2\r\n$6\r\nSELECT\r\n": f"a Redis append-only file: {_SERVE}",
+    b"PAR1\x15": "a Parquet file: convert it to CSV or JSON Lines",
+    b"BZh91AY&SY": f"compressed with bzip2: {_UNPACK}",
 }
 _HEAD_BYTES = 4_096
 _CHUNK_CHARACTERS = 1 << 16

@@ -49,8 +49,20 @@ class Rebalancer(Service):
     """
 
     __slots__ = (
-        "_current_topology", "_driver", "_is_proven", "_keeps", "_near", "_number", "_poll_at",
-        "_proposer", "_report_at", "_reported", "_statuses", "_to_catch_up", "_topology",
+        "_current_topology",
+        "_driver",
+        "_is_proven",
+        "_keeps",
+        "_min_free_bytes",
+        "_near",
+        "_number",
+        "_poll_at",
+        "_proposer",
+        "_report_at",
+        "_reported",
+        "_statuses",
+        "_to_catch_up",
+        "_topology",
         "disk_usage",
     )  # fmt: skip
 
@@ -67,6 +79,7 @@ class Rebalancer(Service):
         is_proven: Callable[[Partition], bool],
         keeps: Callable[[], bool],
         disk_usage: Callable[[], DiskUsage],
+        min_free_bytes: int,
     ) -> None:
         """Start without any other member's status.
 
@@ -78,6 +91,7 @@ class Rebalancer(Service):
             is_proven: Returns whether this node has caught up on a partition.
             keeps: Returns whether this node holds data for keys that it does not own.
             disk_usage: Returns the disk usage. It is called at most a few times a second.
+            min_free_bytes: The disk space that a transfer must leave free.
         """
         super().__init__(registry)
         self._number = number
@@ -92,13 +106,14 @@ class Rebalancer(Service):
         self._near: dict[NodeNumber, None] = {number: None}
         """The reachable members, including this one."""
         self.disk_usage = disk_usage
+        self._min_free_bytes = min_free_bytes
         self._reported: MemberStatus | None = None
         self._poll_at = self._report_at = Instant(0)
 
     @property
     def view(self) -> ClusterView:
         """The status and reachability of all members, as this one sees them."""
-        return ClusterView(self._statuses, self._near)
+        return ClusterView(self._statuses, self._near, self._min_free_bytes)
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Switch to a new topology, and forget the status reports of members that have left."""

@@ -440,12 +440,16 @@ class ScanCoordinator:
         return None
 
     def _quorum_failure(self, request: ClientList, part: PagePart) -> Failure:
-        outcomes = dict.fromkeys(part.responses, "listed") | part.failed
+        reachable = list(filter(self._is_linked, part.owners))
+        outcomes = dict.fromkeys(reachable, "pending")
+        outcomes |= dict.fromkeys(part.responses, "listed") | part.failed
         replies = [ReplyReport(each, outcomes.get(each, "unreached"), 0) for each in part.owners]
-        text = (
-            f"read quorum not met for partition {part.partition}: {len(part.responses)} of "
-            f"{request.r} required replicas responded"
-        )
+        # The scan fails as soon as r is out of reach, so the remaining replicas may not be asked.
+        if len(reachable) < request.r:
+            count, state = len(reachable), "are reachable"
+        else:
+            count, state = sum(each not in part.failed for each in reachable), "can respond"
+        text = f"read quorum not met: {count} of {request.r} required replicas {state}"
         if _OLD in part.failed.values():
             text += "; the others run an older version and must be upgraded first"
         return self._failed(request, ErrorCode.UNAVAILABLE, text, replies)

@@ -145,6 +145,7 @@ class Site:
             http=H11Protocol,
             ws="none",
             lifespan="off",
+            workers=1,  # Otherwise uvicorn parses WEB_CONCURRENCY, a setting of other programs
             proxy_headers=False,  # X-Forwarded-For would evade the limit on password guesses
             log_config=None,
             log_level="error",  # uvicorn logs a warning for every malformed request

@@ -25,6 +25,11 @@ from kvnode.runtime.redis.replies import CommandError
 
 log = logging.getLogger(__name__)
 
+USUAL_NAME = "mymaster"
+"""The service name in most Sentinel set-ups. It is accepted in addition to the cluster's name."""
+SWITCH_POLLS = 4
+"""A member's loss is announced after this many polls in a row, because suspicion is often brief."""
+
 
 class Health(Enum):
     """A member's state, as this node sees it."""
@@ -61,6 +66,12 @@ class Discovery:
         self._node = node
         self._why_closed = why_closed
         self._has_named_itself = False
+        self._missed_polls: dict[tuple[str, int], int] = {}
+        """For each address that was offered, the number of polls since then."""
+
+    def service_names(self) -> list[str]:
+        """Return the names under which Sentinel clients find the cluster."""
+        return list(dict.fromkeys((self._node.topology.name, USUAL_NAME)))
 
     def members(self) -> list[Endpoint]:
         """Return all members, ordered by number."""
@@ -93,12 +104,28 @@ class Discovery:
         Raises:
             CommandError: No member is offered.
         """
-        offered = self.require_offered()
-        for each in offered:
-            if each.is_self:
-                self._has_named_itself = True
-                return each
-        return offered[self._node.number % len(offered)]
+        primary = self._primary_among(self.require_offered())
+        self._has_named_itself |= primary.is_self
+        return primary
+
+    def announce_switches(self, publish: Callable[[bytes, bytes], int]) -> None:
+        """Publish `+switch-master` on this node for each member that is no longer offered.
+
+        Some clients, such as Jedis, listen to all sentinels and move only on this message. A node
+        names itself as the successor, so that clients which listen only to their own node stay.
+        """
+        if not (offered := self.offered()):
+            return
+        new = self._primary_among(offered)
+        missed = {address: polls + 1 for address, polls in self._missed_polls.items()}
+        self._missed_polls = missed | {(each.host, each.port): 0 for each in offered}
+        for (host, port), polls in list(self._missed_polls.items()):
+            if polls == SWITCH_POLLS:
+                del self._missed_polls[host, port]
+                for name in self.service_names():
+                    message = f"{name} {host} {port} {new.host} {new.port}"
+                    if publish(b"+switch-master", message.encode()):
+                        self._has_named_itself |= new.is_self
 
     def check(self, end_connections: Callable[[], None]) -> None:
         """Close the connections once if this node has named itself, and is no longer offered.
@@ -128,6 +155,10 @@ class Discovery:
         """Return the id by which Redis clients know the member with this number."""
         name = b"%b/%d" % (self._node.topology.cluster_id, number)
         return hashlib.blake2b(name, digest_size=20).hexdigest()
+
+    def _primary_among(self, offered: list[Endpoint]) -> Endpoint:
+        other = offered[self._node.number % len(offered)]
+        return next((each for each in offered if each.is_self), other)
 
     def _health(self, number: int) -> Health:
         coordinator = self._node.coordinator

@@ -30,8 +30,9 @@ from kvnode.runtime.redis.reply_memory import Postponed, ReplyMemory, size_of_re
 from kvnode.runtime.redis.resends import may_write
 from kvnode.runtime.redis.rights import keyspace_after, note_denial, require_rights, selected_keys
 from kvnode.runtime.redis.session import Session, Transaction
+from kvnode.runtime.redis.slow_log import SLOW_US
 from kvnode.runtime.redis.spans import with_span
-from kvnode.runtime.redis.stats import UNKNOWN, outcome_of
+from kvnode.runtime.redis.stats import LOOKUPS, UNKNOWN, outcome_of
 from kvnode.runtime.redis.steps import Steps, together
 from kvnode.runtime.redis.table import (
     COMMANDS,
@@ -328,7 +329,9 @@ def _run_call(
     except Postponed:
         return None
     except CommandError as error:
-        stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
+        took_us = stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
+        if took_us >= SLOW_US:
+            _note_slow(session, command, call, took_us)
         note_denial(session, command.name, error)
         if session.watch is not None and isinstance(error, WrongType):
             _note_watched(session, call, error)
@@ -338,11 +341,19 @@ def _run_call(
         stats.note(command.name, began_ns + session.blocked_ns, ErrorCode.INTERNAL)
         text = "internal error in the node; see its log"
         return CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
-    stats.note(command.name, began_ns + session.blocked_ns)
+    if (took_us := stats.note(command.name, began_ns + session.blocked_ns)) >= SLOW_US:
+        _note_slow(session, command, call, took_us)
+    if command.name in LOOKUPS:
+        stats.note_lookup(command.name, len(call.keys), reply)
     if session.watch is not None:
         _note_watched(session, call, reply)
     result: Reply = reply
     return result
+
+
+def _note_slow(session: Session, command: Command, call: Call, took_us: int) -> None:
+    client = session.client.address, session.name
+    session.host.slow_log.add(command.name, call.keys, len(call.arguments), took_us, client)
 
 
 def _note_watched(session: Session, call: Call, reply: Reply) -> None:

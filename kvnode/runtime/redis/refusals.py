@@ -73,10 +73,11 @@ REFUSED: Final[dict[str, str]] = {
     ),
     "kvnode answers every command, because any write can fail": "CLIENT|REPLY",
     "kvnode reports its activity through its metrics, traces and web UI": (
-        "CONFIG|RESETSTAT LATENCY MONITOR SLOWLOG"
+        "CONFIG|RESETSTAT LATENCY MONITOR"
     ),
     "it concerns Redis's internals, which kvnode does not have": (
-        "DEBUG LOLWUT MEMORY OBJECT PFDEBUG PFSELFTEST"
+        "DEBUG LOLWUT OBJECT PFDEBUG PFSELFTEST "
+        + _subcommands("MEMORY", "DOCTOR MALLOC-STATS PURGE STATS")
     ),
 }
 """The names of commands, by the reason why they are refused. "CONFIG|SET" names a subcommand, and a

@@ -30,6 +30,7 @@ from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Host, Session
 from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.subscriber_counts import renew_cluster_clients
 from kvnode.runtime.redis.typed.homes import serve
 from kvnode.runtime.redis.typed.sweeper import Sweeper
 from kvnode.runtime.sockets import host_of, keep_alive
@@ -178,8 +179,10 @@ class RedisService:
         while True:
             await asyncio.sleep(_POLL_S)
             self.check()
+            self.host.discovery.announce_switches(self.host.broker.publish_locally)
             self.host.discovery.check(self.end_connections)
             self.sweeper.poll()
+            renew_cluster_clients(self.host)
             self._report_missing_majority()
 
     def close(self) -> None:

@@ -30,6 +30,7 @@ from kvnode.runtime.redis.neighbours import LinkedNeighbours, Neighbours
 from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.reply_memory import ReplyMemory
+from kvnode.runtime.redis.slow_log import SlowLog
 from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.redis.stats import CommandStats
 from kvnode.runtime.redis.steps import Steps
@@ -55,6 +56,23 @@ class Load:
 
     count: int = 0
     size: int = 0
+
+
+@dataclass(slots=True)
+class ClusterClients:
+    """When each origin of cluster clients was seen (kvnode.runtime.redis.subscriber_counts)."""
+
+    seen_at: dict[bytes, float] = field(default_factory=dict)
+    renew_at: float = 0.0
+
+
+@dataclass(slots=True)
+class KeyEstimates:
+    """The lines of INFO's keyspace section, by keyspace and generation."""
+
+    lines: dict[tuple[str, int], str] = field(default_factory=dict)
+    is_refreshing: bool = False
+    refresh_at: float = 0.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -94,6 +112,9 @@ class Host:
     started_at: float = field(default_factory=monotonic)
     run_id: str = field(default_factory=lambda: secrets.token_hex(20))
     """Identifies this run of the node's process."""
+    cluster_clients: ClusterClients = field(default_factory=ClusterClients)
+    key_estimates: KeyEstimates = field(default_factory=KeyEstimates)
+    slow_log: SlowLog = field(default_factory=SlowLog)
     totals: Totals = field(default_factory=Totals)
     sessions: dict[int, Session] = field(default_factory=dict)
     """The sessions of all open connections, by id."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from time import monotonic_ns
-from typing import Final
+from typing import Any, Final
 
 from kvnode.core.messages import ErrorCode
 from kvnode.runtime.clients.latencies import BOUNDS_US, OUTCOMES, Outcomes
@@ -20,6 +20,10 @@ from kvnode.runtime.redis.replies import CommandError
 
 UNKNOWN: Final = "unknown"
 """The name for commands that are not in the table, or that have a wrong number of arguments."""
+LOOKUPS: Final = frozenset(
+    {"EXISTS", "GET", "GETDEL", "GETEX", "HGET", "HGETALL", "MGET", "SMEMBERS"}
+)
+"""The commands that count as hits or misses, by whether they find something."""
 
 _OUTCOMES_BY_CODE: Final = {
     "NOREPLICAS": ErrorCode.UNAVAILABLE,
@@ -65,9 +69,10 @@ class CommandStats:
     def __init__(self, histograms: Mapping[str, Outcomes | None]) -> None:
         self._counts = {name: CommandCounts(each) for name, each in histograms.items()}
         self._unknown = self._counts[UNKNOWN] = CommandCounts(None)
+        self.hits = self.misses = 0
 
-    def note(self, name: str, began_ns: int, outcome: int = 0) -> None:
-        """Count a command that began at `began_ns` by the monotonic clock, and ends now."""
+    def note(self, name: str, began_ns: int, outcome: int = 0) -> int:
+        """Count a command that began at the monotonic `began_ns`. Return its time in µs."""
         took_us = (monotonic_ns() - began_ns) // 1_000
         counts = self._counts.get(name, self._unknown)
         counts.outcomes[outcome] += 1
@@ -76,6 +81,16 @@ class CommandStats:
             histogram = counts.histograms[outcome]  # `note` is inlined, to save a call per command.
             histogram.counts[bisect_left(BOUNDS_US, took_us)] += 1
             histogram.total_us += took_us
+        return took_us
+
+    def note_lookup(self, name: str, key_count: int, reply: Any) -> None:
+        """Count the hits and misses in the reply of one of the `LOOKUPS`."""
+        if name == "MGET":
+            hits = key_count - reply.count(None)
+        else:
+            hits = reply if name == "EXISTS" else bool(reply or reply == b"")
+        self.hits += hits
+        self.misses += key_count - hits
 
     def __iter__(self) -> Iterator[tuple[str, CommandCounts]]:
         """Yield the counts of every command, under a name such as "get" or "client|id"."""

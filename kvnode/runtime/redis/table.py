@@ -87,6 +87,10 @@ class Keys(NamedTuple):
     step: int = 0
     find: Callable[[list[bytes]], list[bytes]] | None = None
     """Returns the keys if other arguments decide where they are. It must not raise."""
+    count_at: int = 0
+    """With `find`, the position of the number of keys, which follow it."""
+    keyword: str = ""
+    """With `find`, the word after which the first half of the arguments are keys."""
 
     def of(self, arguments: list[bytes]) -> list[bytes]:
         """Return the keys among a command's arguments."""
@@ -102,7 +106,7 @@ def counted_keys(at: int, *, with_first: bool = False) -> Keys:
         count = max(0, integer_or_none(arguments[at]) or 0) if at < len(arguments) else 0
         return arguments[1 : 1 + with_first] + arguments[at + 1 : at + 1 + count]
 
-    return Keys(1, 1, 1, find) if with_first else Keys(find=find)
+    return Keys(1, 1, 1, find, at) if with_first else Keys(find=find, count_at=at)
 
 
 NO_KEYS: Final = Keys()

@@ -10,12 +10,12 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from kvnode.runtime.redis.table import COMMANDS, READS
+from kvnode.runtime.redis.table import READS
 from tests.differential import differences
 from tests.differential.comparison import is_same, with_replies_of_redis
 from tests.differential.concurrent.clients import EXPIRY_WAIT_S, History, Operation
 from tests.differential.concurrent.rounds import SCRIPTS, Round, keys_of
-from tests.differential.family import Case, Effect
+from tests.differential.family import Case, Effect, row_of
 from tests.differential.wire import Command, Connection, Reply
 
 _TTL_TOLERANCE_S = 1_000
@@ -114,7 +114,7 @@ class Search:
 
     def _aborts_without_a_writer(self, watcher: Operation) -> bool:
         return watcher.has_aborted and not any(
-            COMMANDS[case.name].roles != READS
+            row_of(case.command).roles != READS
             and watcher.cases[0].command[1] in keys_of(case.command)
             for own in self._history
             for other in own

@@ -15,14 +15,16 @@ from enum import Enum, auto
 from itertools import count
 from typing import NamedTuple
 
-from kvnode.runtime.redis.table import COMMANDS, all_commands
+from kvnode.runtime.redis.table import all_commands
 from tests.differential.families import FAMILY_OF
-from tests.differential.family import one_of
+from tests.differential.family import one_of, row_of
 from tests.differential.generator import TEMPLATES, Generator
 from tests.differential.wire import Command
 
 CLIENTS = 5
-KEYED_COMMANDS = tuple(each.name for each in all_commands() if each.keys.first or each.keys.find)
+KEYED_COMMANDS = tuple(
+    each.name.split()[0] for each in all_commands() if each.keys.first or each.keys.find
+)
 SCRIPTS = (
     b"return {redis.pcall('get', KEYS[1]), redis.pcall('get', KEYS[2])}",
     b"return {redis.call('type', KEYS[1]), redis.call('exists', KEYS[1], KEYS[2])}",
@@ -129,7 +131,7 @@ def title_of(subject: str | tuple[str, ...]) -> str:
 
 
 def keys_of(command: Command) -> list[bytes]:
-    return COMMANDS[command[0]].keys.of(list(command))
+    return row_of(command).keys.of(list(command))
 
 
 class Rounds(Generator):

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from tests.differential.family import Difference, Effect, Family, as_scans, in_any_order, one_of
+from tests.differential.family import (
+    Difference,
+    Effect,
+    Family,
+    as_scans,
+    flat,
+    in_any_order,
+    one_of,
+)
 
 _NOT_AN_INTEGER = b"ERR value is not an integer or out of range"
 _CONDITION = "[NX|XX|GT|LT] [XX|GT|LT]?"
@@ -14,6 +22,7 @@ FAMILY = Family(
         "EXISTS": (2, "key [key] [key]"),
         "TOUCH": (1, "key [key] [key]"),
         "TYPE": (1, "key"),
+        "MEMORY": (1, "USAGE key [SAMPLES zero]"),
         "RENAME": (2, "key key"),
         "RENAMENX": (2, "key key"),
         "COPY": (3, "key key [DB database] [REPLACE]"),
@@ -41,7 +50,11 @@ FAMILY = Family(
     },
     words={"type": one_of(b"string", b"STRING", b"hash", b"set", b"zset", b"list")},
     contents=("TYPE key", "PEXPIRETIME key"),
+    undamaged=("MEMORY",),
+    # The sizes differ, and Redis also reports one for an expired key that it has not yet removed.
+    mirrors={"MEMORY": lambda case: (b"EXISTS", case.command[2])},
     comparators={
+        "MEMORY": lambda case: len(flat(case.kvnode)) == int(case.redis.value),
         "KEYS": in_any_order(),
         "SCAN": as_scans(),
         "RANDOMKEY": lambda case: (

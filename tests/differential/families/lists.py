@@ -45,7 +45,7 @@ FAMILY = Family(
         ),
     },
     contents=("LRANGE key 0 -1",),
-    blocking=("BLPOP", "BRPOP", "BLMPOP", "BLMOVE", "BRPOPLPUSH"),
+    undamaged=("BLPOP", "BRPOP", "BLMPOP", "BLMOVE", "BRPOPLPUSH"),
     differences=(
         Difference(
             "LPUSH",

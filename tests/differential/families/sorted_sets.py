@@ -145,7 +145,7 @@ FAMILY = Family(
     },
     probes=dict.fromkeys((*_BY_MEMBER, "ZRANDMEMBER"), "ZRANGE 0 -1 WITHSCORES"),
     # The ranks are not damaged either, because Redis 7.0 has another arity for them.
-    blocking=("BZPOPMIN", "BZPOPMAX", "BZMPOP", "ZRANK", "ZREVRANK"),
+    undamaged=("BZPOPMIN", "BZPOPMAX", "BZMPOP", "ZRANK", "ZREVRANK"),
     differences=(
         Difference("ZRANGEBYLEX", "If the scores differ", Effect.DATA, _has_mixed_scores),
     ),

@@ -39,5 +39,5 @@ FAMILY = Family(
         "brief": one_of(b"1", b"10", b"-1"),
     },
     contents=("XRANGE key - +",),
-    blocking=("XREAD",),
+    undamaged=("XREAD",),
 )

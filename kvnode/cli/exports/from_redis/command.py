@@ -57,7 +57,7 @@ async def _check_server(server: Server, timeout_s: float) -> int:
     """
     connection = Connection(server, timeout_s)
     try:
-        info, count = await connection.pipeline([("INFO",), ("DBSIZE",)])
+        info, count, hello = await connection.pipeline([("INFO",), ("DBSIZE",), ("HELLO", 2)])
     finally:
         connection.close()
     if isinstance(count, Refused) and str(count).startswith(("NOAUTH", "LOADING", "DENIED")):
@@ -68,7 +68,11 @@ async def _check_server(server: Server, timeout_s: float) -> int:
         raise CommandError(
             f"{server} is a kvnode cluster: copy it with `kvnode backup` or `kvnode export`"
         )
-    if "cluster_enabled:1" in text:
+    has_hello = isinstance(hello, list)  # Since Redis 6, every user may run HELLO.
+    if not text:
+        unknown = "other databases" if has_hello else "other databases or cluster nodes"
+        _note(f"the server refuses INFO, so {unknown} may have keys that are not copied")
+    if "cluster_enabled:1" in text or (has_hello and b"cluster" in hello):
         _note("this is one node of a Redis Cluster; import each of the other primaries too")
     numbers = re.findall(r"(?m)^db(\d+):keys=", text)
     if others := [number for number in numbers if int(number) != server.database]:

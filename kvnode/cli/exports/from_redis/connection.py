@@ -3,12 +3,14 @@
 Invariants:
 - Only the commands in `READ_ONLY` are sent, so the server's data never changes and every command
   can be repeated on a new connection.
+- A cursor is followed only on the server process that issued it.
 - No error message contains the password.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
@@ -21,8 +23,8 @@ from kvnode.cli.exports.from_redis.urls import PASSWORD_VARIABLE, Server
 Command: TypeAlias = tuple[str | bytes | int, ...]
 
 READ_ONLY: Final = frozenset(
-    """AUTH DBSIZE GET GETRANGE HPTTL HSCAN INFO LRANGE PTTL SCAN SELECT SSCAN STRLEN TYPE XINFO
-    XRANGE ZSCAN""".split()  # noqa: SIM905
+    """AUTH DBSIZE GET GETRANGE HELLO HPTTL HSCAN INFO LRANGE PTTL SCAN SELECT SSCAN STRLEN TYPE
+    XINFO XRANGE ZSCAN""".split()  # noqa: SIM905
 )
 _PAUSES_S = (0.0, 0.5, 2.0)
 """The pauses before the further attempts of a command whose connection has failed."""
@@ -34,6 +36,10 @@ class Refused(Exception):
     """An error reply of the server."""
 
 
+class CursorLost(Exception):
+    """Another server process may have answered, for which a scan's cursor has no meaning."""
+
+
 class Connection:
     """One connection, which is opened on first use. Its calls must not overlap."""
 
@@ -41,6 +47,7 @@ class Connection:
         self._server, self._timeout_s = server, timeout_s
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._parser = hiredis.Reader()
+        self._cursor_issuer: object = None
 
     async def call(self, *command: str | bytes | int) -> Any:
         """Return the reply to a command.
@@ -53,6 +60,25 @@ class Connection:
         if isinstance(reply, Refused):
             raise reply
         return reply
+
+    async def scan(self, command: Command, cursor: bytes, count: int) -> tuple[bytes, list[bytes]]:
+        """Return the next cursor and page of a command such as SCAN. An empty cursor begins a scan.
+
+        Raises:
+            CursorLost: The scan must begin again.
+            Refused: The server replied with an error.
+            CommandError: The server cannot be reached, or rejects the credentials.
+        """
+        request = (*command, cursor or 0, "COUNT", count)
+        reply, info = await self.pipeline([request, ("INFO", "server")])
+        if isinstance(reply, Refused):
+            raise reply
+        run_id = re.search(rb"run_id:\w+", info) if isinstance(info, bytes) else None
+        # Without an id, only the same connection shows that the process is the same.
+        issuer, self._cursor_issuer = self._cursor_issuer, run_id[0] if run_id else self._streams
+        if cursor and issuer != self._cursor_issuer:
+            raise CursorLost
+        return reply[0], reply[1]
 
     async def pipeline(self, commands: Sequence[Command]) -> list[Any]:
         """Return the replies to commands, with a `Refused` for each error reply.

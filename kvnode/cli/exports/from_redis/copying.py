@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -21,7 +22,13 @@ import kvclient
 from kvnode.cli import terminal
 from kvnode.cli.data.files import GIVE_UP_AFTER, Loader
 from kvnode.cli.errors import CommandError
-from kvnode.cli.exports.from_redis.connection import Command, Connection, Refused, refusal
+from kvnode.cli.exports.from_redis.connection import (
+    Command,
+    Connection,
+    CursorLost,
+    Refused,
+    refusal,
+)
 from kvnode.cli.exports.from_redis.reading import PIECE_BYTES, TYPES, Changed, Reader, SpooledString
 from kvnode.cli.exports.from_redis.urls import Server
 from kvnode.cli.exports.seen_keys import SeenKeys
@@ -36,6 +43,8 @@ _READERS = 16
 """The number of typed keys and larger strings in flight. Each has its own connection to Redis."""
 _PAUSES_S = (0.1, 1.0)
 """The pauses before a key is copied again after a failure that may pass."""
+_SCANS_MAX = 5
+"""The import fails once this many scans have lost their cursors."""
 _NO_KEY, _NO_EXPIRY = -2, -1
 _HYPERLOGLOG_MARK = b"HYLL"
 _FATAL = (kvclient.UnknownKeyspace, kvclient.Unauthenticated)
@@ -124,10 +133,17 @@ class Copier:
                 each.close()
 
     async def _scan(self, group: asyncio.TaskGroup) -> None:
-        cursor = b""
+        cursor, lost = b"", 0
         while cursor != b"0":
             try:
-                cursor, keys = await self._scanner.call("SCAN", cursor or 0, "COUNT", KEYS_AT_ONCE)
+                cursor, keys = await self._scanner.scan(("SCAN",), cursor, KEYS_AT_ONCE)
+            except CursorLost:
+                cursor, lost = b"", lost + 1
+                what = f"{self._server} has restarted, failed over or closed the connection"
+                if lost == _SCANS_MAX:
+                    raise CommandError(f"{what} {lost} times during the scan") from None
+                print(f"note: {what}; scanning the keys that it has now", file=sys.stderr)
+                continue
             except Refused as refused:
                 raise refusal(self._server, "SCAN", refused) from None
             keys = [key for key in keys if self._seen.add(b"", key)]
@@ -142,7 +158,7 @@ class Copier:
             omissions = await self._copy_with_retries(key, found)
         except _FATAL:
             raise
-        except (kvclient.KVError, Refused, Changed, _Unsupported) as error:
+        except (kvclient.KVError, Refused, Changed, CursorLost, _Unsupported) as error:
             self._tally.failed += 1
             self._failures_in_a_row += isinstance(error, (*_TRANSIENT, kvclient.StorageFull))
             print(f"failed: {terminal.printable(key)}: {_why(error)}{await self._clean_up(key)}")
@@ -168,7 +184,7 @@ class Copier:
                 if isinstance(found, Refused):
                     raise found
                 return await self._copy(found)
-            except (*_TRANSIENT, Changed, Refused) as error:
+            except (*_TRANSIENT, Changed, CursorLost, Refused) as error:
                 has_new_type = str(error).startswith(("WRONGTYPE", "ERR no such key"))
                 if not pauses or (isinstance(error, Refused) and not has_new_type):
                     raise
@@ -281,6 +297,8 @@ def _found(
 
 
 def _why(error: Exception) -> str:
+    if isinstance(error, CursorLost):
+        return "the connection to Redis kept failing while it was read"
     if isinstance(error, Changed):
         return "it kept changing while it was read"
     return f"Redis refused to return it: {error}" if isinstance(error, Refused) else str(error)

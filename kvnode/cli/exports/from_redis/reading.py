@@ -38,6 +38,7 @@ class Reader:
 
         Raises:
             Changed: Items of a list were added or removed before the current position.
+            CursorLost: The server may have changed between two pages.
             Refused: Redis has refused a read.
         """
         pages = self._hash, self._list, self._set, self._stream, self._sorted_set
@@ -70,7 +71,7 @@ class Reader:
         """Yield the members in groups, with `width` elements for each member."""
         cursor, count = b"", FIRST_PAGE_MEMBERS
         while cursor != b"0":
-            cursor, page = await self._source.call(name, self._key, cursor or 0, "COUNT", count)
+            cursor, page = await self._source.scan((name, self._key), cursor, count)
             count = _next_count(count, sum(map(len, page)))
             # Redis ignores COUNT if it keeps the key in a compact encoding.
             members = (tuple(page[at : at + width]) for at in range(0, len(page), width))

@@ -13,6 +13,7 @@ from typing import Final
 from kvnode.runtime.redis.discovery import Endpoint, Health
 from kvnode.runtime.redis.replies import OK, Reply, Text
 from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.subscriber_counts import note_cluster_client
 from kvnode.runtime.redis.table import command
 
 SLOTS: Final = 16_384
@@ -29,6 +30,7 @@ _FLAGS = {Health.UP: "master", Health.SUSPECTED: "master,fail?", Health.DOWN: "m
 )
 def slots(session: Session, _: list[bytes]) -> Reply:
     """Divide the slots evenly among the nodes that are up."""
+    note_cluster_client(session)
     ranges = _ranges(session.host.discovery.require_offered("CLUSTERDOWN"))
     return [[*span, [node.host, node.port, node.id, {}]] for node, span in ranges.items()]
 
@@ -36,6 +38,7 @@ def slots(session: Session, _: list[bytes]) -> Reply:
 @command("CLUSTER SHARDS", 2, differences="It lists the same nodes and slots as CLUSTER SLOTS.")
 def shards(session: Session, _: list[bytes]) -> Reply:
     """Describe each node that is up as a shard."""
+    note_cluster_client(session)
     port_field = "port" if session.host.gate is None else "tls-port"
     return [
         {
@@ -64,6 +67,7 @@ def shards(session: Session, _: list[bytes]) -> Reply:
 )
 def nodes(session: Session, _: list[bytes]) -> Reply:
     """Describe every member in one line."""
+    note_cluster_client(session)
     discovery = session.host.discovery
     ranges = _ranges(discovery.offered())
     lines = []

@@ -5,7 +5,7 @@ Cluster clients find a command's keys with COMMAND, and redis-cli builds its hel
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from kvnode.core.users.rights import Role
@@ -33,6 +33,7 @@ _GROUPS = {
     "cluster": "cluster",
     "connection": "connection",
     "counters": "string",
+    "diagnostics": "server",
     "introspection": "server",
     "pubsub": "pubsub",
     "scripts": "scripting",
@@ -119,9 +120,11 @@ def get_keys_and_flags(session: Session, arguments: list[bytes]) -> Reply:
 @command("CLUSTER HELP", 2)
 @command("COMMAND HELP", 2)
 @command("CONFIG HELP", 2)
+@command("MEMORY HELP", 2)
 @command("PUBSUB HELP", 2)
 @command("SCRIPT HELP", 2)
 @command("SENTINEL HELP", 2)
+@command("SLOWLOG HELP", 2)
 def help_(_: Session, arguments: list[bytes]) -> Reply:
     """List the subcommands."""
     name = arguments[0].upper()
@@ -224,16 +227,25 @@ def _key_flags(each: Command, roles: Roles) -> Members:
     return _statuses(["RW", "access", "update"] if Role.READ in roles else ["RW", "update"])
 
 
-def _key_specification(each: Command) -> dict[str, Any]:
-    first, last, step, _ = each.keys
-    return {
-        "flags": _key_flags(each, each.roles),
-        "begin_search": {"type": "index", "spec": {"index": first}},
-        "find_keys": {
-            "type": "range",
-            "spec": {"lastkey": last if last < 0 else last - first, "keystep": step, "limit": 0},
-        },
-    }
+def _key_specifications(each: Command) -> Iterator[dict[str, Any]]:
+    def specification(roles: Roles, begin: int | str, kind: str, **find: int) -> dict[str, Any]:
+        by_word = {"type": "keyword", "spec": {"keyword": begin, "startfrom": 1}}
+        by_index = {"type": "index", "spec": {"index": begin}}
+        return {
+            "flags": _key_flags(each, roles),
+            "begin_search": by_word if isinstance(begin, str) else by_index,
+            "find_keys": {"type": kind, "spec": find},
+        }
+
+    keys, (first, others) = each.keys, each.key_roles
+    if keys.first:
+        last = keys.last if keys.last < 0 else keys.last - keys.first
+        roles = each.roles if last else first
+        yield specification(roles, keys.first, "range", lastkey=last, keystep=keys.step, limit=0)
+    if keys.count_at:
+        yield specification(others, keys.count_at, "keynum", keynumidx=0, firstkey=1, keystep=1)
+    if keys.keyword:
+        yield specification(others, keys.keyword, "range", lastkey=-1, keystep=1, limit=2)
 
 
 def _info(name: bytes) -> list[Any]:
@@ -241,11 +253,11 @@ def _info(name: bytes) -> list[Any]:
     return [
         name.lower(),
         own.arity if own else -2,
-        _statuses(_flags(name)),
+        _statuses(_flags(name) + (["movablekeys"] if own and own.keys.find else [])),
         *(own.keys[:3] if own else (0, 0, 0)),
         _statuses(_categories(name)),
         Members(),
-        Members([_key_specification(own)] if own and own.keys.first else []),
+        Members(_key_specifications(own) if own else ()),
         [_info(_name(each)) for each in SUBCOMMANDS.get(name, {}).values()],
     ]
 

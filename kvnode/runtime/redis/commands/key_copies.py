@@ -96,9 +96,11 @@ def _read_members(
     session: Session, key: bytes, key_type: KeyType
 ) -> Steps[list[tuple[bytes, bytes]]]:
     if key_type is KeyType.LIST:
-        return [(b"", item) for item in (yield from _run(session, b"LRANGE", key, b"0", _LAST))]
+        return [
+            (b"", item) for item in (yield from run_handler(session, b"LRANGE", key, b"0", _LAST))
+        ]
     if key_type is KeyType.SORTED_SET:
-        pairs = yield from _run(session, b"ZRANGE", key, b"0", _LAST, b"WITHSCORES")
+        pairs = yield from run_handler(session, b"ZRANGE", key, b"0", _LAST, b"WITHSCORES")
         return [(repr(score).encode(), member) for member, score in pairs]
     typed, span = TypedKey(session, key, key_type), Span(key_type.letter)
     first = yield from typed.open_page(span)
@@ -109,9 +111,11 @@ def _read_members(
 def _fill(session: Session, key: bytes, copy: Copy) -> Steps[None]:
     assert copy.key_type is not None
     if copy.key_type is KeyType.LIST:
-        yield from _run(session, b"RPUSH", key, *[item for _, item in copy.members])
+        yield from run_handler(session, b"RPUSH", key, *[item for _, item in copy.members])
     elif copy.key_type is KeyType.SORTED_SET:
-        yield from _run(session, b"ZADD", key, *[each for pair in copy.members for each in pair])
+        yield from run_handler(
+            session, b"ZADD", key, *[each for pair in copy.members for each in pair]
+        )
     else:
         yield from write_members(session, key, copy.key_type, dict(copy.members))
         announce(session, key)
@@ -120,7 +124,7 @@ def _fill(session: Session, key: bytes, copy: Copy) -> Steps[None]:
         yield from execute(Write(session.keyspace, key, Touch(requested_expiry(copy.expires_ms))))
 
 
-def _run(session: Session, *arguments: bytes) -> Steps[Any]:
+def run_handler(session: Session, *arguments: bytes) -> Steps[Any]:
     """Run the handler of another command, whose rights the caller has."""
     reply: Any = find_command([*arguments]).handler(session, [*arguments])
     return (yield from reply) if type(reply) is GeneratorType else reply

@@ -25,6 +25,7 @@ from kvnode.runtime.redis.replies import CommandError, Push, Reply, Several, sho
 from kvnode.runtime.redis.rights import Denied
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, sleep
+from kvnode.runtime.redis.subscriber_counts import count_subscribers
 from kvnode.runtime.redis.table import Allowed, Availability, command
 
 SENTINEL_CHANNELS: Final = frozenset(
@@ -50,6 +51,11 @@ _PUBLISHING = (
     "subscribers on this node, as in Redis Cluster. A message can have "
     f"{MESSAGE_BYTES_MAX >> 20} MiB, and a channel name {CHANNEL_BYTES_MAX:,} bytes. The user "
     "needs the right to write a key with the channel's name."
+)
+_ALL_NODES = (
+    "It counts the subscribers on all nodes that respond. A cluster client, which adds up the "
+    "nodes' replies, gets only this node's count. It is recognized by the IP address and library "
+    "name with which it has read the slot map."
 )
 _THIS_NODE = "The reply covers only the subscribers on this node, as in Redis Cluster."
 
@@ -161,14 +167,26 @@ def pubsub_shardchannels(session: Session, arguments: list[bytes]) -> Reply:
     return _list_channels(session, Kind.SHARD_CHANNEL, arguments)
 
 
-@command("PUBSUB NUMSUB", -2, check=_require_readable, differences=_THIS_NODE)
-def pubsub_numsub(session: Session, arguments: list[bytes]) -> Reply:
+@command(
+    "PUBSUB NUMSUB",
+    -2,
+    check=_require_readable,
+    availability=Availability.REACHABLE,
+    differences=_ALL_NODES,
+)
+def pubsub_numsub(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Count the subscribers of channels."""
     return _count_subscribers(session, Kind.CHANNEL, arguments[2:])
 
 
-@command("PUBSUB SHARDNUMSUB", -2, check=_require_readable, differences=_THIS_NODE)
-def pubsub_shardnumsub(session: Session, arguments: list[bytes]) -> Reply:
+@command(
+    "PUBSUB SHARDNUMSUB",
+    -2,
+    check=_require_readable,
+    availability=Availability.REACHABLE,
+    differences=_ALL_NODES,
+)
+def pubsub_shardnumsub(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Count the subscribers of shard channels."""
     return _count_subscribers(session, Kind.SHARD_CHANNEL, arguments[2:])
 
@@ -266,9 +284,13 @@ def _may_see(user: User, subscriber: Session, channel: bytes) -> bool:
     )
 
 
-def _count_subscribers(session: Session, kind: Kind, channels: list[bytes]) -> list[bytes | int]:
-    count = session.host.broker.count
-    return [each for channel in channels for each in (channel, count(kind, channel))]
+def _count_subscribers(session: Session, kind: Kind, channels: list[bytes]) -> Steps[Reply]:
+    if len(channels) > CONNECTION_SUBSCRIPTIONS_MAX:
+        raise CommandError(f"at most {CONNECTION_SUBSCRIPTIONS_MAX:,} channels can be named")
+    # A longer name has no subscribers, however it continues.
+    names = [channel[: CHANNEL_BYTES_MAX + 1] for channel in channels]
+    counts = yield from count_subscribers(session, kind, names)
+    return [each for pair in zip(channels, counts, strict=True) for each in pair]
 
 
 def _refuse_in_transaction(session: Session) -> None:

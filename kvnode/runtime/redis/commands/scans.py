@@ -191,6 +191,17 @@ def randomkey(session: Session, _: list[bytes]) -> Steps[Reply]:
     return random.choice(sample[:_SAMPLE])[1] if sample else None
 
 
+def sample_keys(session: Session, count: int) -> Steps[tuple[list[bytes], float]]:
+    """Return about `count` keys, or fewer if time runs out, and the share of the ring they fill."""
+    listing, ends_at = _Listing(session), now_us() + _SCAN_US
+    found: list[bytes] = []
+    while not listing.is_complete:
+        if listing.position and (len(found) >= count or (found and now_us() >= ends_at)):
+            return found, listing.position / (1 << POSITION_BITS)
+        found += [key for _, key in (yield from listing.read(count))]
+    return found, 1.0
+
+
 def _scan_page(
     listing: _Listing, start: int, count: int
 ) -> Steps[tuple[int, list[tuple[int, bytes]]]]:

@@ -11,8 +11,6 @@ from kvnode.runtime.redis.replies import NULL_ARRAY, CommandError, Reply, Status
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.table import command
 
-USUAL_NAME = "mymaster"
-"""The service name in most Sentinel set-ups. It is accepted in addition to the cluster's name."""
 _FLAGS = {Health.UP: "", Health.SUSPECTED: "s_down,", Health.DOWN: "s_down,disconnected,"}
 
 
@@ -25,7 +23,7 @@ _FLAGS = {Health.UP: "", Health.SUSPECTED: "s_down,", Health.DOWN: "s_down,disco
 )
 def get_master_addr_by_name(session: Session, arguments: list[bytes]) -> Reply:
     """Return the address of the node that was asked."""
-    if arguments[2].decode(errors="replace") not in _names(session):
+    if arguments[2].decode(errors="replace") not in session.host.discovery.service_names():
         return NULL_ARRAY
     primary = session.host.discovery.choose_primary()
     return [primary.host, str(primary.port)]
@@ -44,7 +42,7 @@ def master(session: Session, arguments: list[bytes]) -> Reply:
 )
 def masters(session: Session, _: list[bytes]) -> Reply:
     """Describe the node that was asked as the primary of each service name."""
-    return [_describe_primary(session, name) for name in _names(session)]
+    return [_describe_primary(session, name) for name in session.host.discovery.service_names()]
 
 
 @command("SENTINEL SLAVES", 3, differences="It is the same as SENTINEL REPLICAS.")
@@ -112,12 +110,8 @@ def role(_: Session, __: list[bytes]) -> Reply:
     return ["master", 0, []]
 
 
-def _names(session: Session) -> list[str]:
-    return list(dict.fromkeys((session.host.node.topology.name, USUAL_NAME)))
-
-
 def _known_name(session: Session, argument: bytes) -> str:
-    name, names = argument.decode(errors="replace"), _names(session)
+    name, names = argument.decode(errors="replace"), session.host.discovery.service_names()
     if name not in names:
         raise CommandError(f"No such master with that name; use {' or '.join(names)}")
     return name

@@ -17,14 +17,20 @@ from kvnode.core.ring.types import Durability
 from kvnode.runtime.load import memory_bytes
 from kvnode.runtime.redis.broker import Kind
 from kvnode.runtime.redis.commands.connection import REDIS_VERSION
+from kvnode.runtime.redis.commands.key_estimates import keyspace_section, refresh_estimates
 from kvnode.runtime.redis.patterns import Pattern
 from kvnode.runtime.redis.replies import CommandError, Reply, Text
 from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.slow_log import ENTRIES_MAX, SLOW_US
+from kvnode.runtime.redis.stats import LOOKUPS
+from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.table import command
 from kvnode.runtime.sockets import KEEPALIVE_IDLE_S
 
 _PATTERNS_BYTES_MAX = 4_096
 """The total length of the patterns of one CONFIG GET, all of which are compiled at once."""
+_KEYSPACE_WAIT_S, _DEFAULT_WAIT_S = 3.0, 0.1
+"""How long INFO waits for new key counts if it names their section, and if it does not."""
 _ALL_SECTIONS = (b"all", b"everything")
 _NOT_BY_DEFAULT = ("Commandstats",)
 
@@ -40,14 +46,20 @@ def time(session: Session, _: list[bytes]) -> Reply:
     "INFO",
     -1,
     differences="It describes one node, and has only the fields that apply to kvnode. Every node "
-    "reports itself as a standalone master without replicas. There is no keyspace section, because "
-    "keys are counted by a scan: use DBSIZE. The section `kvnode` is added. In `commandstats`, "
+    "reports itself as a standalone master without replicas. The section `keyspace` covers the "
+    "whole cluster. It is estimated from a sample, and can be some seconds old: DBSIZE is exact. "
+    f"Hits and misses count whether these commands found something: {', '.join(sorted(LOOKUPS))}. "
+    "The section `kvnode` is added. In `commandstats`, "
     "rejected calls count as failed calls, and times include the wait for replicas.",
 )
-def info(session: Session, arguments: list[bytes]) -> Reply:
+def info(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Describe the node."""
     wanted = {each.lower() for each in arguments[1:]}
     is_default, is_all = not wanted or b"default" in wanted, not wanted.isdisjoint(_ALL_SECTIONS)
+    if b"keyspace" in wanted:
+        yield from refresh_estimates(session.host, _KEYSPACE_WAIT_S)
+    elif is_default or is_all:
+        yield from refresh_estimates(session.host, _DEFAULT_WAIT_S)
     sections = [
         f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in read(session).items())
         for title, read in _SECTIONS.items()
@@ -93,6 +105,8 @@ def _parameters(session: Session) -> Mapping[str, object]:
         "notify-keyspace-events": "",
         "port" if session.login is None else "tls-port": _port(session),
         "save": "",
+        "slowlog-log-slower-than": SLOW_US,
+        "slowlog-max-len": ENTRIES_MAX,
         "tcp-keepalive": KEEPALIVE_IDLE_S,
         "timeout": 0,
     }
@@ -148,6 +162,8 @@ def _stats(session: Session) -> Mapping[str, object]:
         "total_commands_processed": totals.commands,
         "rejected_connections": totals.rejected_connections,
         "evicted_keys": 0,
+        "keyspace_hits": session.host.stats.hits,
+        "keyspace_misses": session.host.stats.misses,
         "pubsub_channels": len(broker.names(Kind.CHANNEL)),
         "pubsub_patterns": len(broker.names(Kind.PATTERN)),
         "pubsubshard_channels": len(broker.names(Kind.SHARD_CHANNEL)),
@@ -189,5 +205,6 @@ _SECTIONS: dict[str, Callable[[Session], Mapping[str, object]]] = {
     "Modules": lambda _: {},
     "Commandstats": _command_stats,
     "Cluster": lambda _: {"cluster_enabled": 0},
+    "Keyspace": keyspace_section,
     "Kvnode": _kvnode,
 }

@@ -138,7 +138,8 @@ def _keys_of_xread(arguments: list[bytes]) -> list[bytes]:
 
 
 @command(
-    "XREAD", -4, keys=Keys(find=_keys_of_xread), roles=READS, availability=Availability.READ,
+    "XREAD", -4, keys=Keys(find=_keys_of_xread, keyword="STREAMS"), roles=READS,
+    availability=Availability.READ,
     differences="A reader that has passed an id does not get the lower ids that another side of a "
     "partition has added, or that a failed XADD stores late. In RESP 3, a key that is named twice "
     "appears once.",

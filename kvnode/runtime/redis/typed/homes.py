@@ -150,7 +150,19 @@ def call_replica(
     if node == host.node.number:
         return (yield from _run(host, PROCEDURES[procedure.__name__], keyspace, key, arguments))
     request = _request(keyspace, _generation(host, keyspace), key, procedure, arguments)
-    response = _parse_response((yield from host.neighbours.call(node, request, timeout_s)) or b"")
+    return _value_in((yield from host.neighbours.call(node, request, timeout_s)))
+
+
+def call_peer(
+    host: Host, node: int, procedure: Procedure, arguments: list[bytes], timeout_s: float
+) -> Steps[Reply]:
+    """Run a procedure that concerns no key at a peer. Return None if the peer gives no result."""
+    request = _request("", 0, b"", procedure, arguments)
+    return _value_in((yield from host.neighbours.call(node, request, timeout_s)))
+
+
+def _value_in(data: bytes | None) -> Reply:
+    response = _parse_response(data or b"")
     return _decode(response.value) if response.HasField("value") else None
 
 
@@ -224,9 +236,10 @@ def _require_willing(host: Host, request: HomeRequest, size: int) -> None:
         raise CommandError(f"{name}: {why}", "NOREPLICAS")
     if request.procedure not in PROCEDURES:
         raise CommandError(f"{name} runs a version without this command: upgrade it", "NOREPLICAS")
-    _require_generation(host, request.keyspace, request.generation)
-    if host.node.number not in replicas_of(host.node.topology, request.keyspace, request.key):
-        raise CommandError(f"{name} is no longer a replica of the key", "TRYAGAIN")
+    if request.keyspace:  # A request of `call_peer` has none.
+        _require_generation(host, request.keyspace, request.generation)
+        if host.node.number not in replicas_of(host.node.topology, request.keyspace, request.key):
+            raise CommandError(f"{name} is no longer a replica of the key", "TRYAGAIN")
     is_full = load.count >= SERVED_CALLS_MAX or load.size + size > host.limits.clients_bytes
     if load.count and is_full:
         raise CommandError(f"{name} is overloaded with commands of other nodes", "TRYAGAIN")

@@ -43,7 +43,13 @@ def test_a_byte_order_mark_is_removed_when_the_encoding_is_named():
 
 @pytest.mark.parametrize(
     ("data", "cause"),
-    [(b"PK\x03\x04\0\0", "workbook"), (b"\x1f\x8b\x08\0", "gzip"), (b"\x7fELF\0\0", "NUL byte")],
+    [
+        (b"PK\x03\x04\0\0", "workbook"),
+        (b"\x1f\x8b\x08\0", "gzip"),
+        (b"\x7fELF\0\0", "NUL byte"),
+        (b"REDIS0011\xfa\tredis-ver\n", "Redis snapshot.*redis://"),
+        (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "append-only"),
+    ],
 )
 def test_a_binary_file_is_refused_with_its_kind(data, cause):
     with pytest.raises(CommandError, match=f"not text.*{cause}"):

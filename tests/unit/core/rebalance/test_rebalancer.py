@@ -40,6 +40,7 @@ def mover(
         is_proven=is_proven,
         keeps=lambda: False,
         disk_usage=lambda: DiskUsage(7, 10**12),
+        min_free_bytes=1 << 20,
     )
     for peer in range(1, len(topology.members) + 1):
         if peer != number:
@@ -88,3 +89,7 @@ def test_status_of_a_removed_member_is_forgotten() -> None:
     members.topology = initial_topology(3)
     moving.on_topology(frozenset(), tick())
     assert 4 not in moving.view.statuses
+
+
+def test_plans_and_transfers_see_the_configured_disk_reserve() -> None:
+    assert mover(GROWING)[0].view.min_free_bytes == 1 << 20

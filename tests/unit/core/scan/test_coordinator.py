@@ -199,7 +199,8 @@ def test_scan_returns_available_keys_then_fails_naming_the_missing_nodes() -> No
         cluster.page(EVERY._replace(start=page.place))
     found = failure(cluster)
     assert found.code is ErrorCode.UNAVAILABLE
-    assert {reply.node for reply in found.replies} >= {4, 5}
+    assert {reply.node for reply in found.replies if reply.answer == "unreached"} == {4, 5}
+    assert found.message == "read quorum not met: 1 of 2 required replicas are reachable"
 
 
 def test_unproven_replica_does_not_count_towards_r() -> None:

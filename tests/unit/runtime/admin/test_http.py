@@ -227,3 +227,10 @@ def test_a_probe_is_answered_while_the_web_ui_waits_for_a_stalled_node(site: Sit
         assert site.asked.acquire(timeout=10)
         assert site.page("/live") == (200, "ok\n")
         assert site.page("/metrics")[0] == 200
+
+
+def test_the_variables_of_other_web_servers_are_ignored(monkeypatch) -> None:
+    monkeypatch.setenv("WEB_CONCURRENCY", "auto")
+    with open_site() as site, closing(http.client.HTTPConnection(site.host, site.port)) as web:
+        web.request("GET", "/nothing")
+        assert web.getresponse().status == 404

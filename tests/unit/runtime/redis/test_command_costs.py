@@ -101,6 +101,7 @@ _FORMS = {
     "SELECT": "0",
 }
 FORMS = {name: form for names, form in _FORMS.items() for name in names.split()}
+FORMS["MEMORY USAGE"] = "hash | SAMPLES 0"
 END = b"the end of the pipeline"
 
 

@@ -167,3 +167,15 @@ def test_command_getkeys_finds_the_keys_or_says_why_not() -> None:
             assert await redis(f"COMMAND GETKEYS {command}") == Error(f"ERR {error}")
 
     on_a_node(test)
+
+
+def test_command_says_how_to_find_keys_without_fixed_positions() -> None:
+    async def test(site) -> None:
+        redis = site.connect()
+        await redis("HELLO 3")
+        for name, each in COMMANDS.items():
+            (row,) = await redis("COMMAND", "INFO", name)
+            assert (b"movablekeys" in row[2]) is bool(each.keys.find), name
+            assert len(row[8]) == bool(each.keys.first) + bool(each.keys.find), name
+
+    on_a_node(test)

@@ -8,6 +8,7 @@ import pytest
 from redis.crc import key_slot
 
 from kvnode.core.ring.topology import Keyspace, MemberState
+from kvnode.runtime.redis.discovery import SWITCH_POLLS
 from tests.unit.core.builders import topology
 from tests.unit.runtime.redis.builders import on_a_node
 
@@ -220,3 +221,24 @@ def test_readonly_readwrite_and_asking_do_not_affect_writes():
         assert replies == [b"OK"] * 4
 
     on_a_node(test)
+
+
+def test_a_lost_member_is_announced_once_and_a_brief_loss_is_not():
+    async def test(site):
+        redis, host = linked(site), site.redis.host
+        await redis("SUBSCRIBE +switch-master")
+
+        def poll(times):
+            for _ in range(times):
+                host.discovery.announce_switches(host.broker.publish_locally)
+
+        for peer, polls in ((2, SWITCH_POLLS - 1), (3, 3 * SWITCH_POLLS)):
+            poll(1)
+            site.node.coordinator.on_peer_down(peer)
+            poll(polls)
+            site.node.coordinator.on_peer_up(peer)
+        for name in (b"test", b"mymaster"):
+            assert (await redis.receive())[2] == name + b" 127.0.0.1 7003 127.0.0.1 7001"
+        assert await redis("PING") == [b"pong", b""]
+
+    on_a_node(test, cluster_of())
