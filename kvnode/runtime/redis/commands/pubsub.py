@@ -19,6 +19,7 @@ from kvnode.runtime.redis.broker import (
     SUBSCRIBER_BACKLOG_BYTES,
     Kind,
 )
+from kvnode.runtime.redis.cursors import Matcher
 from kvnode.runtime.redis.dispatch import wrong_arity
 from kvnode.runtime.redis.patterns import Pattern
 from kvnode.runtime.redis.replies import CommandError, Push, Reply, Several, shown
@@ -156,13 +157,13 @@ def sunsubscribe(session: Session, arguments: list[bytes]) -> Reply:
 
 
 @command("PUBSUB CHANNELS", -2, differences=_THIS_NODE)
-def pubsub_channels(session: Session, arguments: list[bytes]) -> Reply:
+def pubsub_channels(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """List the channels that have subscribers, and that the user may read."""
     return _list_channels(session, Kind.CHANNEL, arguments)
 
 
 @command("PUBSUB SHARDCHANNELS", -2, differences=_THIS_NODE)
-def pubsub_shardchannels(session: Session, arguments: list[bytes]) -> Reply:
+def pubsub_shardchannels(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """List the shard channels that have subscribers, and that the user may read."""
     return _list_channels(session, Kind.SHARD_CHANNEL, arguments)
 
@@ -247,13 +248,13 @@ def _confirmation(session: Session, kind: Kind, verb: bytes, name: bytes | None)
     return Push((_PREFIXES[kind] + verb, name, count))
 
 
-def _list_channels(session: Session, kind: Kind, arguments: list[bytes]) -> list[bytes]:
+def _list_channels(session: Session, kind: Kind, arguments: list[bytes]) -> Steps[Reply]:
     if len(arguments) > 3:
         raise wrong_arity(f"PUBSUB {arguments[1].decode()}")
     user, channels = session.user(), session.host.broker.names(kind)
     if len(arguments) == 3:
         _require_size("a pattern", arguments[2], PATTERN_BYTES_MAX)
-        channels = [*filter(Pattern(arguments[2]).matches, channels)]
+        channels = yield from Matcher(arguments[2]).select([*channels], bytes)
     if user.may(Role.READ):
         return list(channels)
     visible = {
