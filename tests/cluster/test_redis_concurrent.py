@@ -44,6 +44,8 @@ def test_the_search_accepts_what_concurrent_clients_get_from_redis_itself(tmp_pa
             stack.enter_context(closing(Connection(address))),
         )
         for round_ in islice(Rounds(rng), scaled(40, soak=1_000)):
+            if "MEMORY" in str(round_):  # Redis can report the size of an expired key.
+                continue
             if "PFCOUNT" in str(round_):  # Redis stores the count, which aborts watchers.
                 continue
             search = Search(redis, round_, clients.play(round_))
