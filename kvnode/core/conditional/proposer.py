@@ -373,9 +373,9 @@ class KeyProposer:
         if not applied.is_changed and not is_prepared:
             return False  # Only a quorum can confirm that this node's ballot is still current.
         round_.results = applied.results
-        # A remnant alone is not written back, because that could delete a member being added.
+        # An absence is not written back, because that could delete a member being added.
         proposal = ruling_proposal(record) if keeps_remnant else None
-        is_bare = keeps_remnant and proposal is None
+        is_bare = keeps_remnant and proposal is None and state.value is None
         is_own |= proposal is not None and ballot_of(proposal) == round_.ballot
         if not applied.is_changed and (is_bare or (is_own and self._is_chosen(round_))):
             round_.context = record.context

@@ -107,3 +107,17 @@ def test_the_key_is_refused_while_a_member_runs_release_0_3(cluster):
     first, second, _ = cluster.replicas
     cluster.nodes[first].replica.peer_levels.record(second, FeatureLevel.V0_3)
     assert "0.4.0 or later" in cluster.call(PUT, Condition.ABSENT, b"v").message
+
+
+def test_a_plain_value_that_was_read_from_one_replica_is_read_by_every_later_majority(cluster):
+    first, second, third = cluster.replicas
+    cluster.call(READ)
+    cluster.disconnect(second)
+    cluster.disconnect(third)
+    cluster.run(cluster.write(Put(b"new"))._replace(w=1))
+    cluster.connect(second)
+    seen = cluster.call(READ)
+    assert seen.value == b"new"
+    cluster.disconnect(first)
+    cluster.connect(third)
+    assert cluster.call(READ, to=second) == seen
