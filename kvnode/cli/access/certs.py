@@ -66,7 +66,7 @@ class Issued:
 
 def certs(arguments: Arguments) -> int:
     """Issue missing certificates, renew those that expire soon, and list all of them."""
-    home = arguments.data or (Path() if Path(_FILE).exists() else DEFAULT_DATA)
+    home = arguments.data or _default_home()
     was_open = is_open(home)
     issued = issue(
         home,
@@ -89,6 +89,22 @@ def certs(arguments: Arguments) -> int:
     if arguments.rotate and not problems:
         print(_NEXT_STEP[arguments.rotate])
     return FAILED if problems else 0
+
+
+def _default_home() -> Path:
+    """Return the current directory, unless its cluster.toml is only the local cluster's template.
+
+    `kvnode up` copies that file once, so enabling TLS there would leave the cluster open.
+    """
+    if not Path(_FILE).exists():
+        return DEFAULT_DATA
+    if not (DEFAULT_DATA / _FILE).exists() or not is_open(Path()):
+        return Path()
+    here, local = (
+        {each.address.rpartition(":")[0] for each in config.load_members(home / _FILE).nodes}
+        for home in (Path(), DEFAULT_DATA)
+    )
+    return DEFAULT_DATA if here == local else Path()
 
 
 def _report_authority(authority: Authority, issued: Sequence[Issued]) -> None:

@@ -48,7 +48,8 @@ def host(text: str) -> str:
 def _certs(parser: Parser) -> None:
     parser.add_argument(
         "--data", type=Path, metavar="DIR",
-        help="the directory of cluster.toml (default: the current one, else .kvnode)",
+        help="the directory of cluster.toml (default: the current one, unless it has none or "
+        "its cluster runs in .kvnode)",
     )  # fmt: skip
     parser.add_argument(
         "--user", type=user, action="append", default=[], metavar="NAME",

@@ -61,6 +61,16 @@ def test_certs_creates_all_files_and_enables_tls(home, capsys):
     assert TLS.of(home / "certs").context().get_ca_certs()
 
 
+@pytest.mark.parametrize("is_template", [True, False])
+def test_certs_secures_the_local_cluster_and_not_its_template(home, monkeypatch, is_template):
+    local = home / ".kvnode"
+    local.mkdir()
+    (local / "cluster.toml").write_text(FILE if is_template else FILE.replace("10.", "127."))
+    monkeypatch.chdir(home)
+    assert main(["certs"]) == 0
+    assert (certs.is_open(home), certs.is_open(local)) == (is_template, not is_template)
+
+
 def test_valid_certificates_are_kept_unless_renewal_is_requested(home):
     first = certs.issue(home)
     assert all(each.is_new for each in first)
