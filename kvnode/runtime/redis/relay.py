@@ -30,6 +30,7 @@ CROWDED_BYTES = 1 << 20
 """Above this many bytes in a peer's queue, each publisher gets one message in for each batch."""
 DELIVERIES_PER_PASS = 1_024
 """After about this many deliveries or pattern tests, the event loop does its other work."""
+_PAUSE_S = 0.02
 
 
 class Relay:
@@ -68,8 +69,7 @@ class Relay:
             self.dropped += not queue.offer(publication)
         count = self._deliver(publication)
         if self._work >= DELIVERIES_PER_PASS:
-            self._work = 0
-            yield from wait(asyncio.sleep(0))
+            yield from wait(asyncio.sleep(self._end_pass()))
         return count
 
     def receive(self, batch: Sequence[Publication], on_delivered: Callable[[], None]) -> None:
@@ -84,11 +84,19 @@ class Relay:
             for publication in publications:
                 self._deliver(publication)
                 if self._work >= DELIVERIES_PER_PASS:
-                    self._work = 0
-                    asyncio.get_running_loop().call_soon(self._deliver_arrived)
+                    asyncio.get_running_loop().call_later(self._end_pass(), self._deliver_arrived)
                     return
             self._arrived.popleft()
             on_delivered()
+
+    def _end_pass(self) -> float:
+        """Return the pause before further deliveries.
+
+        A request needs many passes of the event loop, so it would be slow if each pass had a costly
+        message. Such a message is followed by a pause that grows with its work.
+        """
+        work, self._work = self._work, 0
+        return _PAUSE_S * (work // (8 * DELIVERIES_PER_PASS))
 
     def _deliver(self, publication: Publication) -> int:
         keyspace, channel, message, is_sharded = publication
