@@ -82,11 +82,11 @@ def _reason(
         partitions = [partition_of(token(keyspace.name, collection), bits)]
     up = {member.number for member in topology.members if member.id not in down}
     starts = (partition * topology.walk_length for partition in partitions)
-    lost = sum(len(up.intersection(topology.walk[at : at + keyspace.n])) < r for at in starts)
-    if not lost:
+    reachable = [len(up.intersection(topology.walk[at : at + keyspace.n])) for at in starts]
+    if not (lost := sum(count < r for count in reachable)):
         return ""
     return (
-        f"read quorum not met in keyspace {keyspace.name!r}: fewer than {r} of {keyspace.n} "
-        f"replicas are up in {terminal.count(lost, 'partition')} "
+        f"read quorum not met in keyspace {keyspace.name!r}: {min(reachable)} of {r} required "
+        f"replicas are reachable, which affects {terminal.count(lost, 'partition')} "
         f"(down: {', '.join(sorted(down))}); start the nodes, or pass --timeout to wait for them"
     )

@@ -65,8 +65,9 @@ def test_keyspaces_are_readable_while_each_partition_has_r_replicas(nodes, dead)
 def test_a_lost_quorum_is_reported_with_the_nodes_that_are_down(nodes):
     nodes.kill("n1", "n2")
     assert check() == {
-        "default": "read quorum not met in keyspace 'default': fewer than 2 of 3 replicas are up "
-        "in 1 partition (down: n1, n2); start the nodes, or pass --timeout to wait for them"
+        "default": "read quorum not met in keyspace 'default': 1 of 2 required replicas are "
+        "reachable, which affects 1 partition (down: n1, n2); start the nodes, or pass --timeout "
+        "to wait for them"
     }
 
 
