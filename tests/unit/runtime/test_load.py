@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import sys
 import threading
 import time
@@ -48,9 +49,11 @@ def test_busy_time_excludes_the_work_of_other_threads():
 
 
 def test_memory_usage_falls_when_the_process_frees_memory():
-    held = b"x" * (64 << 20)
-    size, before = len(held), memory_bytes()
-    del held
+    size = 64 << 20
+    # The allocator may keep the memory of a freed object, but a mapping goes back to the kernel.
+    with mmap.mmap(-1, size) as held:
+        held[:: mmap.PAGESIZE] = b"x" * (size // mmap.PAGESIZE)
+        before = memory_bytes()
     # Growth would be unreliable to test, because the kernel may page out idle memory meanwhile.
     assert 1 << 20 < memory_bytes() <= before - size // 2
 
