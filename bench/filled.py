@@ -26,7 +26,7 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.record import Encoded, encode, make_version
-from kvnode.runtime.lifecycle.cluster_key import load as load_cluster_key
+from kvnode.lifecycle.cluster_key import load as load_cluster_key
 from kvnode.runtime.settings.config import initial_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine

@@ -34,10 +34,10 @@ from kvclient import bounds
 from kvnode.cli.commands import ALIASES, GROUPS, all_parsers
 from kvnode.core import constants
 from kvnode.core.settings import Limits
-from kvnode.runtime.redis.commands import catalog
-from kvnode.runtime.redis.refusals import REFUSED
-from kvnode.runtime.redis.table import Command, all_commands
-from kvnode.runtime.redis.typed.keys import REPLY_MEMBERS_MAX, TYPED_KEY_BYTES_MAX
+from kvnode.redis.commands import catalog
+from kvnode.redis.execution.refusals import REFUSED
+from kvnode.redis.execution.table import Command, all_commands
+from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, TYPED_KEY_BYTES_MAX
 from kvnode.runtime.settings import keys, toml
 from kvproto.parts import PART_BYTES
 

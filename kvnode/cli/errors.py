@@ -84,7 +84,7 @@ def _expected_errors() -> tuple[type[BaseException], ...]:
         *_loaded_class("kvclient.testing.history", "HistoryError"),
         *_loaded_class("kvnode.cli.cluster.node_files", "ClusterError"),
         *_loaded_class("kvnode.runtime.settings.config", "ConfigError"),
-        *_loaded_class("kvnode.runtime.lifecycle.cluster_key", "ClusterKeyError"),
+        *_loaded_class("kvnode.lifecycle.cluster_key", "ClusterKeyError"),
         *_loaded_class("kvnode.storage.data_directory", "DataDirectoryError"),
         *_loaded_class("kvnode.storage.port", "StorageError"),
     )

@@ -9,7 +9,7 @@ import _signal  # type: ignore[import-not-found]  # `signal` imports enum, which
 import sys
 
 if sys.argv[1:2] == ["serve"]:
-    from kvnode.runtime.lifecycle.signals import SIGNALS
+    from kvnode.lifecycle.signals import SIGNALS
 
     # Install handlers first: PID 1 in a container loses signals that have no handler.
     SIGNALS.heed()

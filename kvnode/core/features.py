@@ -62,7 +62,7 @@ class FeatureLevel(IntEnum):
     LATCHES = V0_4
     """Grants latches (kvnode.core.latches), and knows the keyspace setting `isolate_commands`."""
     SUBSCRIBER_COUNTS = V0_4
-    """Reports its subscribers to other nodes (kvnode.runtime.redis.subscriber_counts)."""
+    """Reports its subscribers to other nodes (kvnode.redis.commands.subscriber_counts)."""
     SUMMARIES = V0_4
     """Answers for the sizes and ranks of typed keys from memory (kvnode.core.summaries)."""
     REMNANTS = V0_4

@@ -2,7 +2,7 @@
 
 `now_us` never goes back and is for measuring durations. `wall_ms` may jump, so it never orders
 events by itself; the core's hybrid clock does that. Tests can skew one node's wall clock
-(kvnode.runtime.lifecycle.faults).
+(kvnode.lifecycle.faults).
 
 The parts of the runtime that the simulator runs get their time and timers from a `Clock`. A real
 node passes a `LoopClock`, and the simulator passes a clock with virtual time.

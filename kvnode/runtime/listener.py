@@ -3,7 +3,7 @@
 The Python client and other nodes announce in their first bytes that their HTTP/2 connection carries
 a single stream (kvproto.http2). All other HTTP/2 connections are relayed (proxied) to the grpcio
 server, which listens on an unadvertised loopback port. A connection that does not begin with the
-HTTP/2 preface speaks the Redis protocol (kvnode.runtime.redis). With authentication enabled, every
+HTTP/2 preface speaks the Redis protocol (kvnode.redis). With authentication enabled, every
 connection starts with a TLS handshake, and only authorized callers are served.
 
 Invariants:
@@ -33,7 +33,7 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.grpc_wire import StreamMethod
 from kvnode.runtime.memory_budget import PartialMessages
-from kvnode.runtime.redis.rejections import TOO_MANY_CLIENTS, plaintext_error
+from kvnode.runtime.rejections import TOO_MANY_CLIENTS, plaintext_error
 from kvnode.runtime.relay import Relay
 from kvnode.runtime.sockets import host_of, listen
 from kvproto import frames

@@ -12,7 +12,7 @@ Invariants:
 - If the store is stalled or the disk is full, the batch is retried and all later turns wait. After
   `failover_ms` the node turns clients and peers away, so that they use other nodes.
 - Any other storage error stops the node. So does a corrupt block, but the turn that found it still
-  completes and abstains for the affected keys (kvnode.runtime.lifecycle.serve rebuilds the store).
+  completes and abstains for the affected keys (kvnode.lifecycle.serve rebuilds the store).
 
 kvnode.runtime.turns decides when a turn runs. See docs/internals/architecture.md.
 """

@@ -2,7 +2,7 @@
 
 Dropping a corrupt part of the log leaves no other trace, so a crash right afterwards would hide the
 loss. Every opening of the store reports the recorded damage until it is cleared.
-kvnode.runtime.lifecycle.store_completeness acts on it.
+kvnode.lifecycle.store_completeness acts on it.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import kvclient
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.versions.record import decode
-from kvnode.runtime.lifecycle import cluster_key
+from kvnode.lifecycle import cluster_key
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import scan_all
 from tests.support.nodes import Nodes, environment, finished, free_base, until

@@ -11,8 +11,8 @@ from redis import RedisCluster
 
 from kvclient import Right
 from kvclient.testing import Cluster
+from kvnode.redis.cluster.broker import MESSAGE_BYTES_MAX, SUBSCRIBER_BACKLOG_BYTES
 from kvnode.runtime.peers.publications import QUEUE_BYTES_MAX
-from kvnode.runtime.redis.broker import MESSAGE_BYTES_MAX, SUBSCRIBER_BACKLOG_BYTES
 from tests.support.callers import PASSWORD
 from tests.support.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
 from tests.support.resp import RespClient

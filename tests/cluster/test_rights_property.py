@@ -24,12 +24,12 @@ from google.protobuf import empty_pb2
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-import kvnode.runtime.redis.commands.catalog  # noqa: F401 (fills the command table)
+import kvnode.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.core.versions.saved import SavedVersion, packed, saved_contents
+from kvnode.redis.execution.table import Command, all_commands
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS
-from kvnode.runtime.redis.table import Command, all_commands
 from kvproto import kv_pb2 as pb
 from kvproto import page_pb2, peer_pb2
 from kvproto.conditional import Action, ConditionalRequest, encode_request

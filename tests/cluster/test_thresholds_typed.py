@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.runtime.redis.steps import REQUESTS_PER_STEP
+from kvnode.redis.procedures.steps import REQUESTS_PER_STEP
 from tests.support.nodes import until
 from tests.support.outages import BRISK, CONVERGE_S, Recovery, rig_for
 from tests.support.scale import scaled

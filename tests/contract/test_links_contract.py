@@ -43,15 +43,15 @@ from kvnode.core.messages import (
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
+from kvnode.lifecycle import server
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.lifecycle import server
 from kvnode.runtime.peers.codec import BadFrame
 from kvproto.messages import MESSAGE_BYTES_MAX
 from tests.sim import cluster as simulator
 from tests.support.nodes import NO_SUSPICION
 from tests.support.peer_frames import check_sendable
 from tests.unit.core.builders import KEY
-from tests.unit.runtime.lifecycle.test_server import Cluster
+from tests.unit.lifecycle.test_server import Cluster
 
 FIRST_ID, LAST_ID = 1 << 30, (1 << 30) + (1 << 20)
 """The ids of the tests' messages. The nodes' own messages use none of them."""

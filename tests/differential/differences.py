@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.settings import Limits
-from kvnode.runtime.redis.typed.keys import TYPED_KEY_BYTES_MAX
+from kvnode.redis.typed.keys import TYPED_KEY_BYTES_MAX
 from tests.differential.families import FAMILIES
 from tests.differential.family import Case, Difference, Effect, row_of
 from tests.differential.wire import Reply

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from random import Random
 from typing import Any, NamedTuple
 
-from kvnode.runtime.redis import table
+from kvnode.redis.execution import table
 from tests.differential.wire import Command, Reply
 
 

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.settings import Limits
-from kvnode.runtime.redis.commands import catalog
-from kvnode.runtime.redis.table import Availability, all_commands
+from kvnode.redis.commands import catalog
+from kvnode.redis.execution.table import Availability, all_commands
 from tests.differential.families import FAMILIES, FAMILY_OF
 from tests.differential.wire import Command
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvnode.runtime.redis.refusals import REFUSED
+from kvnode.redis.execution.refusals import REFUSED
 
 HERE = Path(__file__).resolve().parent
 LOCK_FILE = HERE.parents[1] / "requirements-dev.lock"

@@ -136,7 +136,7 @@ def _system_calls() -> list[Place]:
     virtual_os = SimpleNamespace(**vars(os) | {"urandom": lambda n: _running().random.randbytes(n)})
     replacements = [("time", time, virtual_time), ("os", os, virtual_os)]
     replacements += [(name, getattr(time, name), clock) for name, clock in _CLOCKS.items()]
-    prefixes = ("kvnode.runtime.clock", "kvnode.runtime.clients.", "kvnode.runtime.redis.")
+    prefixes = ("kvnode.runtime.clock", "kvnode.runtime.clients.", "kvnode.redis.")
     return [
         (module, name, virtual)
         for path, module in sorted(sys.modules.items())

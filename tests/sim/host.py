@@ -1,6 +1,6 @@
 """One simulated node: its process, its clock, and a disk that survives restarts.
 
-This module starts incarnations with the real startup code (kvnode.runtime.lifecycle.startup), and
+This module starts incarnations with the real startup code (kvnode.lifecycle.startup), and
 ends them as faults dictate. In between they run on the real pump (tests/sim/runtime.py).
 
 Invariants:
@@ -26,7 +26,7 @@ from kvnode.core.replica.hash_trees import LEAVES, fingerprint
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.core.versions.record import DamagedRecord, verify
-from kvnode.runtime.lifecycle.startup import StartedNode, StartOptions, start_incarnation
+from kvnode.lifecycle.startup import StartedNode, StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
@@ -267,7 +267,7 @@ class Host:
     def _end_removed(self, since_us: int) -> None:
         """Stop a removed node once most other nodes know of its removal.
 
-        This mirrors kvnode.runtime.lifecycle.termination.
+        This mirrors kvnode.lifecycle.termination.
         """
         assert self.identity is not None
         world, epoch = self._world, self.identity.topology.epoch

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 import hiredis
 
-from kvnode.runtime.redis.keyspaces import KeyspaceChanges
-from kvnode.runtime.redis.neighbours import LinkedNeighbours
-from kvnode.runtime.redis.service import RedisService
+from kvnode.redis.cluster.keyspaces import KeyspaceChanges
+from kvnode.redis.cluster.neighbours import LinkedNeighbours
+from kvnode.redis.server.service import RedisService
 from tests.sim.event_loop import VirtualLoop
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from kvnode.core.messages import ReplicaRead, ReplicaWrite, WriteKind
-from kvnode.runtime.redis.isolation import watching
+from kvnode.redis.isolation import watching
 from tests.sim import typed_workloads
 from tests.sim.bugs.typed import TYPED_MUTANTS
 from tests.sim.conditional_stage import is_exchange

@@ -26,7 +26,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
-from kvnode.runtime.lifecycle import startup
+from kvnode.lifecycle import startup
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage.port import Engine
 from kvproto import peer_pb2

@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import ReplicaWrite
 from kvnode.core.ring.membership import RemoveNode
-from kvnode.runtime.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
+from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from tests.sim.conditional_stage import is_exchange
 from tests.sim.redis_front import Connection
 from tests.sim.typed_stage import KEY, Stage, staging

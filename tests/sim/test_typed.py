@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.runtime.redis.typed import sweeps
+from kvnode.redis.typed import sweeps
 from tests.sim.generate import TYPED_SEEDS, generate
 from tests.sim.history import NOT_APPLIED
 from tests.sim.run import run

@@ -52,8 +52,8 @@ _IMPORTED = (
     "kvnode.cli.terminal",
     "kvnode.runtime.admin.http",
     "kvnode.runtime.admin.readiness",
-    "kvnode.runtime.lifecycle.serve",
-    "kvnode.runtime.lifecycle.server",
+    "kvnode.lifecycle.serve",
+    "kvnode.lifecycle.server",
     "uvloop",
 )
 _READ_BY_PYTHON = ("PYTHON", "LANG", "LC_", "LD_")
@@ -219,7 +219,7 @@ def _run(name: str, *words: str) -> int:
     if name in _WRAPPERS:
         runpy.run_module(name, run_name="__main__")  # It exits by itself.
     if words[:1] == ("serve",):
-        importlib.import_module("kvnode.runtime.lifecycle.signals").SIGNALS.heed()
+        importlib.import_module("kvnode.lifecycle.signals").SIGNALS.heed()
     return int(importlib.import_module("kvnode.cli.main").main(words))
 
 

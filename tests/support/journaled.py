@@ -24,7 +24,7 @@ from pathlib import Path
 
 from kvnode.cli.main import main
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.runtime.lifecycle import opening
+from kvnode.lifecycle import opening
 from kvnode.storage import engine
 from kvnode.storage.engine import RocksEngine
 from kvnode.storage.port import Position, StorageStalled

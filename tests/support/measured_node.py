@@ -94,7 +94,7 @@ def _measure(folder: Path) -> Usage:
     gc.unfreeze()  # `gc.get_objects` omits the objects that the node froze at startup.
     gc.collect()
     store = _instance("kvnode.storage.rocks", "RocksStore")
-    sample = _instance("kvnode.runtime.lifecycle.warm_start", "WarmStart")._recent
+    sample = _instance("kvnode.lifecycle.warm_start", "WarmStart")._recent
     hot_keys = len({id(key) for key in sample})
     memtables = sum(store.int_property(each, "size-all-mem-tables") for each in store.families)
     buffers = memtables + store.int_property(Family.RECORDS, "block-cache-usage")

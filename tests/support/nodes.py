@@ -31,7 +31,7 @@ import kvclient
 from kvclient.testing.ports import Ports
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import LocalNode
-from kvnode.runtime.lifecycle.cluster_key import ClusterKey, load
+from kvnode.lifecycle.cluster_key import ClusterKey, load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.runtime.redis.table import COMMANDS, NO_KEYS, all_commands
+from kvnode.redis.execution.table import COMMANDS, NO_KEYS, all_commands
 from tests.differential.concurrent.rounds import Form, Rounds
 from tests.differential.differences import DIFFERENCES
 from tests.differential.generator import TEMPLATES, data_commands

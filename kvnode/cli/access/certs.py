@@ -26,8 +26,8 @@ from kvnode.cli.access.holders import find_holders
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.common_flags import DEFAULT_DATA
 from kvnode.cli.errors import FAILED, CommandError
+from kvnode.lifecycle import cluster_key
 from kvnode.runtime.access import certificate_checks as checks
-from kvnode.runtime.lifecycle import cluster_key
 from kvnode.runtime.settings import config
 from kvnode.storage.durable import write_file
 

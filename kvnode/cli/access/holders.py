@@ -14,8 +14,8 @@ from pathlib import Path
 
 from kvnode.cli.access.authority import KEY, NEXT_KEY, Holder, node, user
 from kvnode.cli.errors import CommandError
+from kvnode.lifecycle import cluster_key
 from kvnode.runtime.access.certificate_checks import describe, identity, read_certificates
-from kvnode.runtime.lifecycle import cluster_key
 from kvnode.runtime.settings.toml import NODE_ID
 from kvproto.tls import ADMIN, AUTHORITY, NODE_URI, PLAIN_USER, USER_URI
 

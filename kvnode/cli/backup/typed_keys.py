@@ -27,7 +27,7 @@ from kvnode.core.versions.saved import (
     saved_versions,
 )
 from kvnode.core.versions.types.header import Header, cleared_by
-from kvnode.runtime.redis.typed.zsets.layout import INDEX, INDEX_END, entry_of
+from kvnode.redis.typed.zsets.layout import INDEX, INDEX_END, entry_of
 from kvproto.typed_keys import MEMBER_MARK, KeyType, type_of_member
 
 

@@ -16,7 +16,7 @@ from kvnode.cli.cluster.config_file import render_with_limits
 from kvnode.cli.cluster.local import CONFIG_FILE
 from kvnode.cli.errors import CommandError, UsageError
 from kvnode.core.ring.membership import address_reuse_advice
-from kvnode.runtime.lifecycle import cluster_key
+from kvnode.lifecycle import cluster_key
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import NodeConfig
 from kvnode.runtime.topology_codec import decode_topology

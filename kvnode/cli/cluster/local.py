@@ -156,7 +156,7 @@ class LocalCluster:
             text: The original text of `settings`, if they came from a file, to keep its comments.
             program: The command that runs a node.
         """
-        from kvnode.runtime.lifecycle import cluster_key  # noqa: PLC0415 (finding a cluster needs no secrets)
+        from kvnode.lifecycle import cluster_key  # noqa: PLC0415 (finding a cluster needs no secrets)
 
         _make_folder(directory)
         cluster_key.create(directory, [node.id for node in settings.nodes])

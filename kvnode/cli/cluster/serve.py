@@ -30,7 +30,7 @@ def serve(arguments: Arguments) -> NoReturn:
         )
     # Garbage collection during imports frees nothing, and takes a tenth of the start-up time.
     gc.disable()
-    from kvnode.runtime.lifecycle.serve import ServeOptions, run  # noqa: PLC0415 (slow import)
+    from kvnode.lifecycle.serve import ServeOptions, run  # noqa: PLC0415 (slow import)
 
     options = ServeOptions(
         node=arguments.node,
@@ -77,7 +77,7 @@ def config(arguments: Arguments) -> int:
 
 
 def _make_key(folder: Path) -> int:
-    from kvnode.runtime.lifecycle import cluster_key  # noqa: PLC0415 (slow import)
+    from kvnode.lifecycle import cluster_key  # noqa: PLC0415 (slow import)
     from kvnode.runtime.settings import config  # noqa: PLC0415 (slow import)
 
     file, settings = folder / cluster_key.FILE, folder / "cluster.toml"

@@ -105,7 +105,7 @@ def _refuse_copy(data: Path) -> None:
 
 def own_id(data: Path) -> bytes | None:
     """Return the id of the cluster in a directory, or None if its cluster.key is unreadable."""
-    from kvnode.runtime.lifecycle.cluster_key import ClusterKeyError, load  # noqa: PLC0415 (not needed with --seeds)
+    from kvnode.lifecycle.cluster_key import ClusterKeyError, load  # noqa: PLC0415 (not needed with --seeds)
 
     try:
         return load(data).cluster_id

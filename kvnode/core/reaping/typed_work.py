@@ -1,7 +1,7 @@
 """The typed keys that need cleanup, which the core finds and the runtime works through.
 
 Cleaning up a typed key takes scans and writes of any number of members. The runtime makes them as
-ordinary requests (kvnode.runtime.redis.typed.sweeper).
+ordinary requests (kvnode.redis.typed.sweeper).
 
 Both tables are bounded and live in memory. A key that is dropped from them is found again: by the
 next round of the cleanup job if it needs a sweep, and by the scrub otherwise.

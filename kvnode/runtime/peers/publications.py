@@ -9,7 +9,7 @@ Invariants:
 - A peer whose release does not know publications gets none.
 - The queue is bounded. A publication that does not fit is dropped.
 
-kvnode.runtime.redis.relay decides when publishers wait, and delivers the batches that arrive.
+kvnode.redis.cluster.relay decides when publishers wait, and delivers the batches that arrive.
 """
 
 from __future__ import annotations

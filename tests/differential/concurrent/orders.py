@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from kvnode.runtime.redis.table import READS
+from kvnode.redis.execution.table import READS
 from tests.differential import differences
 from tests.differential.comparison import is_same, with_replies_of_redis
 from tests.differential.concurrent.clients import EXPIRY_WAIT_S, History, Operation

@@ -15,7 +15,7 @@ from enum import Enum, auto
 from itertools import count
 from typing import NamedTuple
 
-from kvnode.runtime.redis.table import all_commands
+from kvnode.redis.execution.table import all_commands
 from tests.differential.families import FAMILY_OF
 from tests.differential.family import one_of, row_of
 from tests.differential.generator import TEMPLATES, Generator

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvnode.runtime.redis.values.hyperloglog import from_string
+from kvnode.redis.values.hyperloglog import from_string
 from tests.differential.families import strings
 from tests.differential.family import Case, Difference, Effect, Family
 from tests.differential.wire import Command

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.core.settings import Limits
-from kvnode.runtime.redis.list_entries import CLAIM_BYTES
+from kvnode.redis.state.list_entries import CLAIM_BYTES
 from tests.differential.family import Difference, Effect, Family, one_of
 
 _PUSH = "key member [member] [member member member] [value]?"

@@ -25,7 +25,7 @@ from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.writes import put
-from kvnode.runtime.lifecycle import store_completeness
+from kvnode.lifecycle import store_completeness
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage import rebuild
 from kvnode.storage.port import Engine

@@ -15,15 +15,15 @@ from kvnode.core.messages import Failure
 from kvnode.core.reaping import cleanup, reaper
 from kvnode.core.versions.types.counter import CounterState
 from kvnode.core.versions.types.header import Header
+from kvnode.redis.execution import dispatch
+from kvnode.redis.execution.table import Order
+from kvnode.redis.isolation import watching
+from kvnode.redis.isolation.queued_keys import QueuedKeys
+from kvnode.redis.procedures.steps import write_all
+from kvnode.redis.typed import sweeps
+from kvnode.redis.typed.lists import claims, passes
+from kvnode.redis.typed.zsets import repairs, writes
 from kvnode.runtime.clients.validation import Validator
-from kvnode.runtime.redis import dispatch
-from kvnode.runtime.redis.isolation import watching
-from kvnode.runtime.redis.isolation.queued_keys import QueuedKeys
-from kvnode.runtime.redis.steps import write_all
-from kvnode.runtime.redis.table import Order
-from kvnode.runtime.redis.typed import sweeps
-from kvnode.runtime.redis.typed.lists import claims, passes
-from kvnode.runtime.redis.typed.zsets import repairs, writes
 from kvproto.conditional import Verdict
 from tests.sim.planted import Mutant, Place, everywhere
 

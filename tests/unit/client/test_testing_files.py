@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvclient.testing.files import CLOCK_OFFSET, FAULTS_VARIABLE, KitError, make_folder
-from kvnode.runtime.lifecycle import cluster_key, faults
+from kvnode.lifecycle import cluster_key, faults
 from kvnode.runtime.settings import config
 
 

@@ -11,7 +11,7 @@ otherwise bring its whole total back. A writer's id says when the writer ends
   so each replica can purge it independently.
 
 A former typed key is closed in the same way, once its members have been swept
-(kvnode.runtime.redis.typed.sweeps).
+(kvnode.redis.typed.sweeps).
 
 Invariants:
 - The result includes (dominates) the state from which it was computed.

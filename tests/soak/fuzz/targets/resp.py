@@ -9,10 +9,10 @@ import asyncio
 import logging
 
 from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.redis.table import all_commands
+from kvnode.redis.execution.table import all_commands
 from tests.soak.fuzz.inputs import pieces, run_in_loop
 from tests.support.resp import INCOMPLETE, packed
-from tests.unit.runtime.redis.builders import (
+from tests.unit.redis.builders import (
     PASSWORD,
     PASSWORD_HASH,
     FakeConnection,

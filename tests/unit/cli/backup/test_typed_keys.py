@@ -17,20 +17,20 @@ from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.versions import saved
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.header import Header
+from kvnode.redis.procedures.steps import sleep
+from kvnode.redis.state.list_entries import Claim, Destination
+from kvnode.redis.typed.sweeps import check, sweep
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.lists import encode_page
 from kvnode.runtime.clients.requests import ScanRequest
 from kvnode.runtime.clients.restores import check_typed_writes, restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvnode.runtime.clock import wall_ms
-from kvnode.runtime.redis.list_entries import Claim, Destination
-from kvnode.runtime.redis.steps import sleep
-from kvnode.runtime.redis.typed.sweeps import check, sweep
 from kvproto import kv_pb2
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.unit.cli.backup.test_restore import space
-from tests.unit.runtime.redis.builders import on_a_node
-from tests.unit.runtime.redis.typed.test_headers import run_job, stored_members
+from tests.unit.redis.builders import on_a_node
+from tests.unit.redis.typed.test_headers import run_job, stored_members
 
 IN_2100_MS = 4_102_444_800_000
 HOUR_AGO = timestamp(wall_ms() - 3_600_000)

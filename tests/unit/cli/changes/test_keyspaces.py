@@ -12,7 +12,7 @@ import pytest
 from kvnode.cli.changes import commands, keyspaces
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.topology import Durability, Resolve
-from kvnode.runtime.lifecycle.cluster_key import load
+from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
 from tests.support.nodes import free_base

@@ -13,7 +13,7 @@ from kvnode.cli import admin_rpc
 from kvnode.cli.changes import new_nodes, transfers
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
-from kvnode.runtime.lifecycle.cluster_key import load
+from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
 from tests.unit.cli.changes.fakes import RebalancingCluster

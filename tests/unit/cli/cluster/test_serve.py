@@ -10,9 +10,9 @@ from typing import NoReturn
 
 import pytest
 
-from kvnode.runtime.lifecycle import serve as runtime
-from kvnode.runtime.lifecycle.cluster_key import load
-from kvnode.runtime.lifecycle.serve import ServeOptions
+from kvnode.lifecycle import serve as runtime
+from kvnode.lifecycle.cluster_key import load
+from kvnode.lifecycle.serve import ServeOptions
 from kvnode.runtime.settings.config import default_config, render
 from tests.unit.cli.conftest import Run
 

@@ -10,7 +10,7 @@ import pytest
 from kvnode.cli import admin_rpc
 from kvnode.cli.cluster import status as show
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.runtime.lifecycle.cluster_key import load
+from kvnode.lifecycle.cluster_key import load
 from kvproto import kv_pb2
 from tests.support.nodes import free_base, until
 from tests.unit.cli.conftest import Run

@@ -14,7 +14,7 @@ from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import ClusterError
 from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError
-from kvnode.runtime.lifecycle.cluster_key import load
+from kvnode.lifecycle.cluster_key import load
 from kvproto import kv_pb2
 from tests.support.nodes import free_base
 from tests.unit.cli.fakes import FakeNode, Refusal

@@ -14,13 +14,13 @@ from kvnode.cli.exports.importing import Importer, ImportTally, rows_of
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.progress import Lines
+from kvnode.redis.procedures.steps import sleep
 from kvnode.runtime.clients.requests import ScanRequest
-from kvnode.runtime.redis.steps import sleep
 from kvproto.typed_keys import KeyType
 from tests.support import typed_data
 from tests.unit.cli.exports.reading import read, read_with_notes
-from tests.unit.runtime.redis.builders import on_a_node
-from tests.unit.runtime.redis.test_grpc_streams import talking
+from tests.unit.redis.builders import on_a_node
+from tests.unit.redis.test_grpc_streams import talking
 
 
 class Keyspace:

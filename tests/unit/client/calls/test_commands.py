@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 import kvclient
-import kvnode.runtime.redis.commands.catalog  # noqa: F401 (fills the command table)
+import kvnode.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvclient._calls import commands as module
 from kvclient._calls.commands import Pipeline, request_of
 from kvclient._routing.operation import ConnectionState
-from kvnode.runtime.redis.table import COMMANDS, Role
+from kvnode.redis.execution.table import COMMANDS, Role
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded, Unanswered
 

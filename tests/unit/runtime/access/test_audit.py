@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from kvnode.lifecycle.logs import begin_logging
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.principals import CALLER, Principal
-from kvnode.runtime.lifecycle.logs import begin_logging
 from kvproto import kv_pb2
 from tests.support.examples import examples
 

@@ -1,0 +1,499 @@
+"""Assembles a node from its store, core, main loop (pump), peer links and services, and runs it.
+
+See docs/internals/architecture.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+
+import grpc
+
+from kvnode.core.keys import StorageKey
+from kvnode.core.messages import (
+    Failure,
+    NodeNumber,
+    PeerMessage,
+    Result,
+    SessionId,
+)
+from kvnode.core.node import Node
+from kvnode.core.quorum.refusals import CLOCK_IS_OFF
+from kvnode.core.scan_messages import ListResult
+from kvnode.core.settings import Limits
+from kvnode.lifecycle.cluster_key import ClusterKey
+from kvnode.lifecycle.grpc_server import SERVICES, make_server
+from kvnode.lifecycle.opening import (
+    OPENS,
+    clean_up_after_rebuild,
+    may_forget_old,
+    open_node,
+)
+from kvnode.lifecycle.termination import end_if_removed, watch_for_the_end
+from kvnode.lifecycle.warm_start import WarmStart
+from kvnode.redis.cluster.keyspaces import KeyspaceChanges
+from kvnode.redis.cluster.neighbours import LinkedNeighbours
+from kvnode.redis.server.metrics import RedisMetrics
+from kvnode.redis.server.service import RedisService
+from kvnode.runtime.access.gate import watch
+from kvnode.runtime.admin.convergence import Metric
+from kvnode.runtime.admin.failed_jobs import JobMetrics
+from kvnode.runtime.admin.health import Health
+from kvnode.runtime.admin.http import HttpServer
+from kvnode.runtime.admin.metrics import Timings, node_metrics
+from kvnode.runtime.admin.service import ClusterService
+from kvnode.runtime.admin.web_ui.service import PageService
+from kvnode.runtime.clients.orphaned_parts import OrphanCollector
+from kvnode.runtime.clients.rights.permits import AuthorizingValidator
+from kvnode.runtime.clients.service import SERVICE as CLIENTS
+from kvnode.runtime.clients.service import ClientService
+from kvnode.runtime.clients.validation import Validator
+from kvnode.runtime.grpc_wire import QUIET_MS
+from kvnode.runtime.listener import Listener
+from kvnode.runtime.load import waited_seconds
+from kvnode.runtime.memory_budget import PartialMessages
+from kvnode.runtime.peers.codec import PeerCodec
+from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.inbound import InboundLinks
+from kvnode.runtime.peers.links import Links
+from kvnode.runtime.peers.service import SERVICE as PEERS
+from kvnode.runtime.peers.service import PeerService
+from kvnode.runtime.peers.transport import StreamTransport
+from kvnode.runtime.pump import Pump, now_us
+from kvnode.runtime.settings.config import ClusterConfig
+from kvnode.runtime.settings.toml import ServeError
+from kvnode.runtime.span_export import exporter_for
+from kvnode.runtime.turns.coalescing import GapController
+from kvnode.runtime.watchdog import Watchdog
+from kvnode.storage.committer import Committer, Flushes
+from kvnode.storage.data_directory import DataDirectory
+from kvnode.storage.engine import RocksEngine
+from kvnode.storage.port import Position
+
+log = logging.getLogger(__name__)
+
+_LINK_WAIT_S = 1.5
+"""A starting node becomes ready once it is connected to all peers, or after this many seconds."""
+_DRAIN_POLL_S = 0.01
+_GRACE_S = 1.0
+"""How long a stopping node waits for slow connections to close."""
+_FLUSH_S = 0.1
+"""How long a stopping node lets streams flush and the last unary calls finish."""
+
+
+class Server:
+    """Runs one node, from opening its store to its final sync."""
+
+    def __init__(
+        self,
+        node: Node,
+        identity: NodeIdentity,
+        engine: RocksEngine,
+        folder: DataDirectory,
+        *,
+        limits: Limits,
+        cluster_key: ClusterKey,
+        listen: str,
+        overrides: Mapping[str, str],
+        site: HttpServer,
+    ) -> None:
+        self.node = node
+        self._gate = site.gate
+        self._tls = None if site.gate is None else site.gate.certificates.as_client
+        self.identity = identity
+        self._engine = engine
+        self.disk: Flushes = engine
+        """The object that syncs the write-ahead log. A test may replace it with a slow one before
+        `run`.
+        """
+        self._folder = folder
+        self._limits = limits
+        self._partial_messages = PartialMessages(limits.clients_bytes)
+        self._listen = listen
+        self._overrides = overrides
+        self._watchdog = Watchdog(self._on_away, away_s=limits.silence_ms / 1_000)
+        # Each job failure was logged as an alarm just before the process restarted itself.
+        self._alarms = sum(failure.failures for failure in node.jobs.failures.values())
+        self._site = site
+        self.readiness = site.readiness
+        self._validator = (Validator if site.gate is None else AuthorizingValidator)(
+            partial(getattr, node.replica, "topology"),  # unlike a lambda, this runs no Python code
+            limits,
+            cluster_key=cluster_key.key,
+            now_us=now_us,
+            peer_levels=node.peer_levels,
+        )
+
+    @classmethod
+    def open(
+        cls,
+        *,
+        node_id: str,
+        config: ClusterConfig,
+        cluster_key: ClusterKey,
+        folder: DataDirectory,
+        listen: str,
+        overrides: Mapping[str, str],
+        incarnation: int,
+        sync_journal: Path | None,
+        is_restored: bool = False,
+        site: HttpServer,
+    ) -> Server:
+        """Open the store and start the node. `site` reports the progress meanwhile.
+
+        Raises:
+            StorageError: The store cannot be opened.
+        """
+        site.readiness.begin(OPENS)
+        opened = open_node(
+            node_id=node_id,
+            config=config,
+            cluster_key=cluster_key,
+            folder=folder,
+            incarnation=incarnation,
+            sync_journal=sync_journal,
+            is_restored=is_restored,
+            report=site.readiness.begin,
+        )
+        return cls(
+            opened.node,
+            opened.identity,
+            opened.engine,
+            folder,
+            limits=config.limits,
+            cluster_key=cluster_key,
+            listen=listen,
+            overrides=overrides,
+            site=site,
+        )
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Serve until `stop` is set, then drain requests, sync and close the store."""
+        codec = PeerCodec(self._validator, now_us)
+        self._assemble(codec)
+        async with asyncio.TaskGroup() as tasks:
+            watch = tasks.create_task(watch_for_the_end(self._pump, self._folder))
+            self._links = Links(
+                self.identity,
+                codec,
+                self._pump,
+                self._limits,
+                transport=StreamTransport(tasks, self._tls),
+                reply=self._inbound.reply,
+                overrides=self._overrides,
+            )
+            self._redis.host.relay.queues = self._links.publication_queues
+            self._redis.host.neighbours = LinkedNeighbours(self._links.calls_to)
+            self._watchdog.start()
+            try:
+                await self._serve(stop)
+            finally:
+                self._watchdog.stop()
+                if self._exporter is not None:  # the process ends without running exit handlers
+                    self._pump.tracing.close()
+                    self._exporter.close()
+            watch.cancel()
+
+    def _assemble(self, codec: PeerCodec) -> None:
+        """Create the main loop (pump), the WAL sync thread and the client and peer services."""
+        loop = asyncio.get_running_loop()
+
+        def on_failure(exc: BaseException) -> None:
+            loop.call_soon_threadsafe(pump.fail, exc)
+
+        def notify(position: Position) -> None:
+            loop.call_soon_threadsafe(pump.on_synced, position)
+
+        self._committer = Committer(
+            self.disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
+        )
+        self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
+        self._exporter = exporter_for(self.identity.id)
+        self._pump = pump = Pump(
+            self.node,
+            self._engine,
+            self,
+            request_sync=self._committer.request,
+            request_later=self._committer.request_later,
+            on_alarm=self._on_alarm,
+            on_proven=self._on_proven,
+            on_scrubbed=self._on_scrubbed,
+            on_touched=self._on_touched,
+            on_wanted=self._warm_start.note,
+            on_decided=self.identity.on_decided,
+            on_restored=self._on_restored,
+            on_blocked=self._turn_away,
+            gap_us=GapController(waited_seconds, self._limits).gap_us,
+            begin_span=None if self._exporter is None else self._exporter.begin_span,
+        )
+        self._clients = ClientService(
+            self.node,
+            self._validator,
+            pump,
+            self._limits,
+            why_isolated=lambda: self.identity.why_isolated,
+            request_topology=lambda: self._links.beat(),  # noqa: PLW0108
+            check_pause=self._watchdog.check,
+        )
+        self._redis = RedisService(
+            self.node,
+            self._clients.executor,
+            self._limits,
+            why_closed=lambda: self._clients.why_closed,
+            gate=self._gate,
+            keyspaces=KeyspaceChanges(
+                self.node,
+                why_isolated=lambda: self.identity.why_isolated,
+                request_topology=lambda: self._links.beat(),  # noqa: PLW0108
+                wake=pump.wake,
+            ),
+            partial_messages=self._partial_messages,
+            check_pause=self._watchdog.check,
+            web_port=self._site.port,
+            latencies=self._clients.latencies,
+            begin_trace=None if self._exporter is None else self._exporter.begin_trace,
+            on_alarm=self._on_alarm,
+            fail=pump.fail,
+        )
+        self._clients.streams["Commands"] = self._redis.grpc.serve
+        self._orphans = OrphanCollector.of(self.node, self._clients.executor)
+        self._inbound = InboundLinks(
+            self.identity,
+            codec,
+            pump,
+            self._limits,
+            overrides=self._overrides,
+            check_pause=self._watchdog.check,
+            on_publications=self._redis.host.relay.receive,
+            on_call=self._redis.on_call,
+            on_notice=self._redis.on_notice,
+        )
+        self._peers = PeerService(self._inbound, pump, tls=self._tls)
+        self.identity.attach(pump)
+
+    # ---- delivering the main loop's output to peers and clients --------------------------
+
+    def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
+        """Send messages to a peer."""
+        self._links.send(node, messages)
+
+    def to_client(self, session: SessionId, results: list[Result]) -> None:
+        """Send results to a client."""
+        self._clients.answer(session, results)
+
+    def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
+        """Send a scan page to a client."""
+        self._clients.answer_scan(session, page)
+
+    # ---- start and stop ------------------------------------------------------------------
+
+    async def _serve(self, stop: asyncio.Event) -> None:
+        cluster = self._cluster = ClusterService(
+            self.node,
+            self.identity,
+            self._engine,
+            self._validator,
+            self.readiness,
+            self._pump,
+            gate=self._gate,
+        )
+        page = PageService(self.node, self._clients, self._links, cluster, gate=self._gate)
+        services = (self._clients, self._peers, cluster, page)
+        health = Health(self.readiness, SERVICES)
+        server = make_server(self._limits, self._gate, services, health)
+        if self._gate is not None:
+            self._gate.follow(self.node, self._catch_up)
+        await self._start_listening(server)
+        self.identity.follow = self._follow
+        self._follow()
+        log.info(
+            "serving node=%s address=%s incarnation=%016x start=%d",
+            self.identity.id, self._listen, self.identity.incarnation, self.identity.start_number,
+        )  # fmt: skip
+        self._register_checks()
+        self._site.cluster_json = page.cluster_json
+        async with asyncio.TaskGroup() as tasks:
+            leaving = end_if_removed(self.identity, self._links, stop)
+            work = (health.follow(), self._orphans.run(), leaving, page.run(), watch(self._gate))
+            chores = [tasks.create_task(each) for each in (*work, self._redis.watch())]
+            await self._become_ready(stop)
+            await stop.wait()
+            await self._drain(health)
+            for chore in chores:
+                chore.cancel()
+        await self._hang_up(server)
+        self._close_store()
+        log.info("stopped clean=yes")
+
+    def _follow(self) -> None:
+        """Connect to the members of the current topology, and send it to the peers."""
+        self._links.follow(self.node.topology)
+        self._inbound.broadcast_topology()
+
+    async def _catch_up(self, epoch: int) -> None:
+        """Ask the peers for a newer topology, and wait briefly for `epoch` to arrive."""
+        self._links.beat()
+        await self.identity.wait_for(epoch)
+
+    async def _start_listening(self, server: grpc.aio.Server) -> None:
+        """Start accepting clients and peers.
+
+        Raises:
+            ServeError: The port cannot be opened. The store has then been closed cleanly.
+        """
+        services = {CLIENTS: self._clients.streams, PEERS: self._peers.streams}
+        self._listener = Listener(
+            {f"/{name}/{each}": one for name, its in services.items() for each, one in its.items()},
+            accept_redis=self._redis.accept,
+            behind=server.add_insecure_port("127.0.0.1:0"),
+            quiet_s=QUIET_MS / 1_000,
+            on_crash=self._pump.fail,
+            gate=self._gate,
+            unauthenticated=self._site.unauthenticated,
+            partial_messages=self._partial_messages,
+            web_port=self._site.port,
+        )
+        try:
+            await server.start()
+            await self._listener.open(self._listen)
+        except OSError as exc:
+            await server.stop(None)
+            self._close_store()
+            raise ServeError(f"cannot listen on {self._listen}: {exc.strerror}") from exc
+
+    async def _hang_up(self, server: grpc.aio.Server) -> None:
+        """Stop accepting calls, and end the streams, which would otherwise stay open."""
+        self._listener.shut()
+        await asyncio.sleep(_FLUSH_S)
+        self._clients.end_streams()
+        self._inbound.end_streams()
+        self._redis.close()
+        self._links.stop()
+        await self._listener.close(grace_s=_GRACE_S)
+        await server.stop(None)
+
+    def _close_store(self) -> None:
+        """Sync and close the store, and record the clean stop."""
+        self._pump.close()
+        self._warm_start.close()
+        self._committer.close()
+        self._engine.close()
+        self._folder.mark_clean_stop()
+
+    def _register_checks(self) -> None:
+        """Register the node's readiness checks and metrics with the HTTP server."""
+        self.readiness.is_live = lambda: self._watchdog.is_alive
+        self.readiness.add_check(lambda: self._clients.why_closed)
+        self.readiness.add_check(lambda: CLOCK_IS_OFF if self.node.coordinator.clock_is_off else "")
+        self.readiness.add_check(lambda: self._pump.why_late)
+        self._site.metrics = self._metrics
+        self._site.registry.register(Timings(self._clients.latencies))
+        self._site.registry.register(RedisMetrics(self._redis.host))
+        self._site.registry.register(JobMetrics(self.node.jobs.failures))
+
+    async def _become_ready(self, stop: asyncio.Event) -> None:
+        self.readiness.begin("the node is connecting to its peers")
+        up, deadline = 0, time.monotonic() + _LINK_WAIT_S
+        while not stop.is_set() and time.monotonic() < deadline:
+            up = sum(peer.is_up for peer in self._links.peers.values())
+            if up == len(self._links.peers) or self.identity.is_outside:
+                break
+            await asyncio.sleep(_DRAIN_POLL_S)
+        if self._gate is not None:
+            self._gate.open()
+        self.readiness.open()
+        if why := self.identity.why_isolated:
+            log.warning("not_ready why=%s", why)
+        else:
+            log.info("ready peers_up=%d", up)
+
+    async def _drain(self, health: Health) -> None:
+        """Reject new requests, and wait up to `drain_ms` for those in flight."""
+        self.readiness.stop()
+        log.info("stopping in_flight=%d", self.node.coordinator.in_flight)
+        await health.poll()
+        deadline = time.monotonic() + self._limits.drain_ms / 1_000
+        # A Redis command makes several requests in turn, so it needs a node that still takes them.
+        await self._redis.drain(self._limits.drain_ms / 4_000)
+        self._clients.drain()
+        self._inbound.drain()
+        while time.monotonic() < deadline:
+            coordinator = self.node.coordinator
+            are_clients_idle = self._clients.is_idle and self._redis.is_idle
+            if not coordinator.in_flight and self._pump.is_idle and are_clients_idle:
+                break
+            await asyncio.sleep(_DRAIN_POLL_S)
+
+    def _on_away(self, seconds: float) -> None:
+        """End all streams after a process stall, because their buffered requests may be stale."""
+        log.warning(
+            "was_away ms=%d note=this process was stalled or suspended, so it resets its "
+            "connections",
+            1_000 * seconds,
+        )
+        self._clients.end_streams()
+        self._redis.end_connections()
+        self._inbound.end_streams()
+
+    def _turn_away(self) -> None:
+        """Fail all pending requests, so that clients and peers try other nodes."""
+        self._redis.end_connections()
+        self._clients.turn_away()
+        self._inbound.end_streams()
+
+    def _metrics(self) -> Iterable[Metric]:
+        yield from node_metrics(self.node, self._pump, self._links, self._clients, self._engine)
+        yield (
+            "counter",
+            "leftovers_removed",
+            ("Chunks of large values that were removed because no value refers to them."),
+            self._orphans.removed,
+        )
+        yield (
+            "counter",
+            "members_swept",
+            "Members of deleted or expired hashes, sets and other typed keys that were removed.",
+            self._redis.sweeper.removed,
+        )
+        yield (
+            "gauge",
+            "typed_keys_waiting",
+            "Typed keys that wait for the removal of deleted members, or for a consistency check.",
+            len(self.node.background.record_cleanup.typed),
+        )
+        alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)
+        yield (
+            "counter",
+            "alarms",
+            ("Alarms logged, each of which needs an operator's attention."),
+            alarms,
+        )
+        yield from self._cluster.metrics()
+        yield from self._listener.metrics()
+        if self._gate is not None:
+            yield from self._gate.metrics()
+
+    def _on_alarm(self, text: str) -> None:
+        self._alarms += 1
+        log.error("alarm %s", text)
+
+    def _on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]]) -> None:
+        for key, record in records:
+            self._orphans.note(key, record)
+
+    def _on_touched(self, key: StorageKey, value: bytes) -> None:
+        self._orphans.note_touch(key, value)
+
+    def _on_restored(self, number: int, has_room: bool) -> None:
+        self._cluster.conflicts.on_restored(number, has_room)
+
+    def _on_proven(self) -> None:
+        if self.node.replica.is_proven:
+            log.info("partitions_proven")
+        if may_forget_old(self.node):
+            self._chore = asyncio.create_task(clean_up_after_rebuild(self._folder.store_path))

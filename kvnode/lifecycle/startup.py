@@ -1,0 +1,339 @@
+"""Starts a node on an open store: loads its state and durably records this run (incarnation).
+
+This works with any engine and needs no directory, clock or event loop of its own, so the simulator
+starts nodes with the same code.
+
+Invariants:
+- Unreadable state counts as damage, never as absent. This covers the node clock (the summary of the
+  writes seen), the start number (the count of starts) and the topology.
+- The node clock of a store that has lost records is not used.
+- No version id (dot) is issued before the start number is durable. Nothing is served before the set
+  of unproven partitions, which may be missing writes, is durable.
+- Partition ownership comes from the store, not from cluster.toml. If an edited file could change
+  it, replicas that never had a record would wrongly answer that it does not exist.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+
+from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.features import PeerLevels
+from kvnode.core.handoff.hints import Hints
+from kvnode.core.jobs.failures import JobFailures
+from kvnode.core.keys import Partition
+from kvnode.core.messages import NodeNumber
+from kvnode.core.node import Node
+from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
+from kvnode.core.paxos.proposer import Proposer
+from kvnode.core.paxos.recovery import RECOVERY
+from kvnode.core.rebalance.rebalancer import DiskUsage
+from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.replica.fences import FENCES
+from kvnode.core.replica.hash_trees import trees_of
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.paxos_marks import PaxosMarks, marks_key
+from kvnode.core.replica.record_count import RECORDS
+from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Topology
+from kvnode.core.settings import Limits
+from kvnode.lifecycle.store_completeness import Marker, judge
+from kvnode.runtime.clock import wall_ms as this_wall_ms
+from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, known_peers, on_loop
+from kvnode.runtime.peers.membership import Later
+from kvnode.runtime.settings.toml import ServeError
+from kvnode.runtime.topology_codec import decode_topology, encode_topology
+from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
+from kvproto import kv_pb2
+
+log = logging.getLogger(__name__)
+
+_KEPT = (Family.RECORDS, Family.HINTS, Family.FLOORS)
+"""The column families whose contents depend on partition ownership."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartOptions:
+    """The identity and settings with which a node starts."""
+
+    node_id: str
+    """The id of a cluster member."""
+    incarnation: int
+    """The id of this run of the node: a fresh, non-zero number of at most 64 bits."""
+    limits: Limits
+    cluster_key: bytes
+    """The secret key that signs the causal contexts (vector clocks) given to clients."""
+    boot: bytes
+    """Identifies the current boot of the machine (kvnode.lifecycle.store_completeness)."""
+    place: str
+    """Identifies the machine and data directory (kvnode.runtime.peers.incarnations)."""
+    is_restored: bool = False
+    """The operator confirms that the node's previous instance, at another location, is gone."""
+    meant: tuple[str, ...] = ()
+    """The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap)."""
+    config_epoch: int = 0
+    """The topology epoch that a generated cluster.toml describes; 0 if a person wrote the file."""
+    job_failures: JobFailures = field(default_factory=dict)
+    """The background jobs that failed before this process restarted itself."""
+    disk_usage: Callable[[], DiskUsage] = DiskUsage
+    """Returns the used and free space that the node reports to the other members."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartedNode:
+    """A node whose state has been loaded, with its identity."""
+
+    node: Node
+    identity: NodeIdentity
+
+
+def start_incarnation(
+    engine: Engine,
+    marker: Marker,
+    start: StartOptions,
+    *,
+    born: Topology,
+    wall_ms: Callable[[], int] = this_wall_ms,
+    later: Later = on_loop,
+) -> StartedNode:
+    """Start a new run (incarnation) of a node on a store that was just opened.
+
+    Args:
+        engine: The store.
+        marker: The store's clean-stop marker.
+        start: The node's identity and settings.
+        born: The topology from cluster.toml, which a stored topology overrides. It is only
+            provisional ("planned") unless the cluster is known to be bootstrapped.
+        wall_ms: The wall clock.
+        later: Schedules a callback after a number of seconds.
+
+    Raises:
+        StorageDamaged: Required state cannot be read.
+        ServeError: `born` conflicts with the cluster's initial topology, or the node has been
+            removed.
+    """
+    topology = _known_topology(engine, born, start.config_epoch)
+    node, are_trees_whole = _known_node(engine, topology, start)
+    identity = NodeIdentity(
+        node,
+        NodeId(start.node_id),
+        engine,
+        start.incarnation,
+        place=start.place,
+        is_restored=start.is_restored,
+        meant=start.meant,
+        wall_ms=wall_ms,
+        later=later,
+    )
+    identity.start_incarnation()
+    mark = judge(engine, marker, topology, boot=start.boot)
+    _mark_unproven(node, engine, mark, are_trees_whole=are_trees_whole)
+    return StartedNode(node, identity)
+
+
+def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tuple[Node, bool]:
+    """Load the node from the store. Also return whether its Merkle trees cover all its records."""
+    member = topology.member(start.node_id)
+    if member is None:  # cluster.toml still lists the node, but is older than the stored topology
+        raise ServeError(
+            f"{start.node_id} is no longer a member of {topology.name}: it was removed in or "
+            f"before topology version (epoch) {topology.epoch}"
+        )
+    trees, limits = trees_of(topology), start.limits
+    are_whole = trees.load(scan_all(engine, Family.TREES)) and not engine.damage
+    counted = engine.multi_get(Family.META, [RECORDS])[0] if are_whole else None
+    counted = None if isinstance(counted, ReadFailure) else counted
+    trees.recount(counted, estimate=engine.approximate_count())
+    peer_levels = PeerLevels(member.number)
+    proposer = _known_agreement(engine, topology, member.number, start.incarnation, peer_levels)
+    marks, fences = _known_paxos_state(engine, topology, proposer, start.incarnation)
+    node = Node(
+        number=member.number,
+        actor=start.incarnation,
+        topology=topology,
+        limits=limits,
+        cluster_key=start.cluster_key,
+        node_clock=_known_node_clock(engine),
+        hints=_known_hints(engine, limits.hint_bytes),
+        trees=trees,
+        marks=marks,
+        conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
+        proposer=proposer,
+        job_failures=start.job_failures,
+        disk_usage=start.disk_usage,
+        peer_levels=peer_levels,
+    )
+    node.replica.proofs.fences.load(fences)
+    return node, are_whole
+
+
+def _known_paxos_state(
+    engine: Engine, topology: Topology, proposer: Proposer, incarnation: int
+) -> tuple[PaxosMarks, bytes | None]:
+    """Return the acceptor state for conditional writes, and the stored fences.
+
+    If any of it is unreadable, a promise may be lost, and the store takes a new id.
+    """
+    found = engine.multi_get(Family.META, [FENCES, *map(marks_key, range(topology.partitions))])
+    if any(isinstance(each, ReadFailure) for each in found):
+        batch = WriteBatch()
+        proposer.reset(incarnation, batch)
+        engine.write(batch)  # made durable by the later sync that records this start
+    fences, *stored = (each if isinstance(each, bytes) else None for each in found)
+    marks = PaxosMarks()
+    for partition, data in enumerate(stored):
+        if data is not None:
+            marks.load(Partition(partition), data)
+    return marks, fences
+
+
+def _known_agreement(
+    engine: Engine, topology: Topology, number: NodeNumber, incarnation: int, levels: PeerLevels
+) -> Proposer:
+    """Return the node's Paxos state for topology changes, with the promises from its store."""
+    found = engine.multi_get(Family.META, [VOTER, BALLOT, RECOVERY])
+    agreement = Proposer(
+        number,
+        incarnation,
+        topology,
+        levels,
+        voter=_known_voter(engine, found[:2], incarnation),
+        encode=lambda following: encode_topology(following).SerializeToString(),
+        decode=lambda data: decode_topology(kv_pb2.Topology.FromString(data)),
+    )
+    if not isinstance(found[2], ReadFailure):
+        agreement.recovery.load(found[2])
+    return agreement
+
+
+def _known_voter(
+    engine: Engine, found: Sequence[bytes | ReadFailure | None], incarnation: int
+) -> Acceptor:
+    """Load the Paxos acceptor. If the store may have lost promises, start a new acceptor
+    instead.
+    """
+    voter = Acceptor()
+    store_id, ballot = found
+    if engine.damage or isinstance(store_id, ReadFailure) or isinstance(ballot, ReadFailure):
+        batch = WriteBatch()
+        voter.reset(incarnation, batch)
+        engine.write(batch)  # made durable by the later sync that records this start
+    else:
+        voter.load(store_id, ballot)
+    return voter
+
+
+def _mark_unproven(
+    node: Node, engine: Engine, mark: bytes | None, *, are_trees_whole: bool
+) -> None:
+    """Mark the partitions and Merkle trees that cannot be trusted, and sync that before serving."""
+    replica = node.replica
+    if mark == b"":
+        replica.mark_unproven(Partition(each) for each in range(node.topology.partitions))
+    else:
+        replica.proofs.load(mark)
+    # Check the trees too, because damage can destroy records and leave their trees.
+    if not are_trees_whole and (_has(engine, Family.RECORDS) or _has(engine, Family.TREES)):
+        for each in range(node.topology.partitions):
+            replica.trees.mark_unknown(Partition(each))
+    if not replica.is_proven:
+        log.warning(
+            "partitions_in_doubt count=%d note=this node may be missing writes in these "
+            "partitions, and does not count towards their read quorums until it has "
+            "caught up",
+            len(replica.proofs.unproven),
+        )
+    batch = WriteBatch()
+    replica.save(batch)
+    engine.write(batch)
+    engine.flush()
+
+
+def _has(engine: Engine, family: Family) -> bool:
+    return bool(engine.scan(family, b"", None, 1))
+
+
+def _known_node_clock(engine: Engine) -> NodeClock:
+    node_clock = NodeClock()
+    node_clock.load(scan_all(engine, Family.FLOORS))
+    return node_clock
+
+
+def _known_hints(engine: Engine, bytes_max: int) -> Hints:
+    hints = Hints(bytes_max=bytes_max)
+    hints.load(scan_all(engine, Family.HINTS))
+    return hints
+
+
+def _known_conflicts(engine: Engine, bytes_max: int) -> ConflictLog:
+    log = ConflictLog(bytes_max=bytes_max)
+    open_now = sum(1 for _ in scan_all(engine, Family.CONFLICTS))
+    log.load(open_now, scan_all(engine, Family.CONFLICT_LOG))
+    return log
+
+
+def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> Topology:
+    """Return the newest topology that this node has used, or the file's if there is none.
+
+    Until the first topology change, the file may still change addresses and keyspace settings.
+    """
+    found = engine.multi_get(Family.META, [TOPOLOGY])[0]
+    if isinstance(found, ReadFailure):
+        raise StorageDamaged(f"the topology cannot be read: {found.reason}")
+    known = None if found is None else decode_topology(kv_pb2.Topology.FromString(found))
+    if known is not None and known.epoch != FIRST_EPOCH:
+        return known
+    if known is not None and config_epoch > FIRST_EPOCH:
+        # The cluster was changed while this node was down. Its peers will send the new topology.
+        return known
+    # Without peers or data, the stored topology was never used, and the file may correct it.
+    is_in_use = known_peers(engine) or any(_has(engine, family) for family in _KEPT)
+    if known is not None and is_in_use:
+        filed = _as_bootstrapped(known, filed)
+    if not filed.is_planned:
+        batch = WriteBatch()
+        batch.put(Family.META, TOPOLOGY, encode_topology(filed).SerializeToString())
+        engine.write(batch)  # made durable by the later sync that records this start
+    return filed
+
+
+def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
+    """Return the initial topology, updated with the settings that the file may still change.
+
+    Nodes that were added to the file are ignored, so that the nodes with the data keep serving.
+
+    Raises:
+        ServeError: The file changes anything else that determines partition ownership.
+    """
+    if added := [member.id for member in filed.members if known.member(member.id) is None]:
+        log.error(
+            "alarm nodes_not_heeded nodes=%s why=cluster.toml lists them, but %s was "
+            "bootstrapped without them: use kvnode add to add them",
+            ",".join(added),
+            known.name,
+        )
+    kept = [member for member in filed.members if member.id not in added]
+    members = tuple(replace(member, number=number) for number, member in enumerate(kept, 1))
+    before = _placement_settings(known.partitions, known.members, known.keyspaces)
+    now = _placement_settings(filed.partitions, members, filed.keyspaces)
+    for what in now | before:
+        if now.get(what) != before.get(what):
+            raise ServeError(
+                f"cluster.toml was changed: {what} is {now.get(what)}, and was "
+                f"{before.get(what)}. This determines data placement and cannot be edited "
+                "after bootstrap: restore the old value"
+            )
+    return replace(known, name=filed.name, members=members, keyspaces=filed.keyspaces)
+
+
+def _placement_settings(
+    partitions: int, members: Iterable[Member], keyspaces: Iterable[Keyspace]
+) -> dict[str, object]:
+    """Return the settings that determine partition ownership, keyed by their descriptions."""
+    settings: dict[str, object] = {"the number of partitions": partitions}
+    for one in members:
+        settings[f"the position of node {one.id} in the list"] = one.number
+        settings[f"the rack of node {one.id}"] = one.rack
+        settings[f"the weight of node {one.id}"] = one.weight
+    return settings | {f"n of keyspace {one.name}": one.n for one in keyspaces}

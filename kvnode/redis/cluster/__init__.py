@@ -1,0 +1,1 @@
+"""What involves the other nodes: discovery, keyspace changes and published messages."""

@@ -1,0 +1,283 @@
+"""The commands on hashes. A field is named by its id and then itself, and its value is as given.
+
+A field that HINCRBY has changed is a counter. It has the timestamp at which it began to count, so
+an increment that races with the deletion of its hash cannot bring the old count back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvnode.core.constants import KEY_BYTES_MAX
+from kvnode.core.writes.counters import restart_id
+from kvnode.redis.execution.dispatch import wrong_arity
+from kvnode.redis.execution.table import (
+    ONE_KEY,
+    READS_AND_WRITES,
+    WRITES,
+    Availability,
+    Order,
+    command,
+    read_command,
+)
+from kvnode.redis.procedures.steps import Steps, execute
+from kvnode.redis.protocol.arguments import integer
+from kvnode.redis.protocol.replies import OK, CommandError, Pairs, Reply
+from kvnode.redis.state.session import Session
+from kvnode.redis.typed.keys import (
+    ID_BYTES,
+    Member,
+    Span,
+    TypedKey,
+    in_order_of_writing,
+    member_id,
+    member_key,
+)
+from kvnode.redis.typed.member_scans import (
+    RANDOM_DIFFERENCES,
+    SCAN_DIFFERENCES,
+    random_members,
+    random_options,
+    scan_members,
+)
+from kvnode.redis.typed.member_writes import write_members
+from kvnode.redis.typed.summaries import SIZE_COST, count_members
+from kvnode.redis.values import floats, increments
+from kvnode.redis.values.rewrites import Target
+from kvnode.redis.values.stored import Update
+from kvproto.expiry import NEVER
+from kvproto.typed_keys import MEMBER_MARK, KeyType
+
+_ALL = Span(KeyType.HASH.letter)
+_FIELD_AT = len(_ALL.prefix) + ID_BYTES
+KEY_AND_FIELD_BYTES_MAX = KEY_BYTES_MAX - len(MEMBER_MARK) - _FIELD_AT
+"""The most bytes of a hash's key and one of its fields together."""
+_AS_HSET = f"The key and a field together have at most {KEY_AND_FIELD_BYTES_MAX:,} bytes."
+_ORDER = "A field that is changed moves to the end, and a large hash has no particular order."
+
+
+def field_name(field: bytes) -> bytes:
+    """Return the name of the member that stores a field."""
+    return _ALL.prefix + member_id(field) + field
+
+
+def field_of(member: Member) -> bytes:
+    """Return the field that a member stores."""
+    return member.name[_FIELD_AT:]
+
+
+# ---- plain writes ----------------------------------------------------------------------------
+
+
+@command(
+    "HSET", -4, keys=ONE_KEY, roles=WRITES, order=Order.MEMBERS, members=slice(2, None, 2),
+    availability=Availability.MERGE, differences=_AS_HSET,
+)  # fmt: skip
+def hset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Set fields of a hash, and return how many of them are new."""
+    if len(arguments) % 2:
+        raise wrong_arity(arguments[0].decode())
+    changes = dict(zip(map(field_name, arguments[2::2]), arguments[3::2], strict=True))
+    return len(changes) - (yield from write_members(session, arguments[1], KeyType.HASH, changes))
+
+
+@command(
+    "HMSET", -4, keys=ONE_KEY, roles=WRITES, order=Order.MEMBERS, members=slice(2, None, 2),
+    availability=Availability.MERGE, differences=_AS_HSET,
+)  # fmt: skip
+def hmset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Set fields of a hash."""
+    yield from hset(session, arguments)
+    return OK
+
+
+@command(
+    "HDEL", -3, keys=ONE_KEY, roles=WRITES, order=Order.MEMBERS, members=slice(2, None),
+    availability=Availability.MERGE,
+)  # fmt: skip
+def hdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Remove fields from a hash, and return how many of them it had."""
+    changes = dict.fromkeys(map(field_name, _storable(arguments[1], arguments[2:])))
+    return (yield from write_members(session, arguments[1], KeyType.HASH, changes))
+
+
+# ---- writes that depend on the value ---------------------------------------------------------
+
+
+@command(
+    "HSETNX", 4, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    differences="It is a conditional write, so only one caller sets the field.",
+)  # fmt: skip
+def hsetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Set a field of a hash if the hash does not have it."""
+    key = TypedKey(session, arguments[1], KeyType.HASH, writes=True)
+    name, value = field_name(arguments[2]), arguments[3]
+    key.require_storable(name, value)
+    yield from key.open()
+
+    def plan(stored: bytes | None) -> Steps[Update | None]:
+        if stored is not None:
+            return None
+        yield from key.create()
+        return Update(value, NEVER)
+
+    return (yield from key.rewrite(name, plan))
+
+
+@command(
+    "HINCRBY", 4, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.MEMBERS, members=slice(2, 3),
+    availability=Availability.COUNTER,
+    differences="The field is a counter, as with INCRBY: no increment is lost, but the reply is "
+    "not a unique id. If one side of a partition deletes the hash or sets the field, that can "
+    "also cancel the other side's later increments of the field.",
+)  # fmt: skip
+def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Add an integer to a field of a hash, and return the field's new value."""
+    amount, name = integer(arguments[3]), field_name(arguments[2])
+    key = TypedKey(session, arguments[1], KeyType.HASH, writes=True)
+    key.require_storable(name, b"")
+    (result,) = yield from key.open_with(key.reads([name]))
+    if (member := key.member_in(name, result)) is not None:
+        increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
+    yield from key.create()
+    if 0 < result.timestamp <= key.watermark:
+        yield from restart_field(key, name)
+    return (yield from increments.add(session, Target(key.key, member_key(name)), amount))
+
+
+def restart_field(key: TypedKey, name: bytes) -> Steps[None]:
+    """Reset a field from before the hash's deletion or expiry, so that it counts from zero.
+
+    The delete depends only on the watermark. The restarts of concurrent commands are therefore
+    attempts of one write, and a late one does not cancel the increments since the first.
+    """
+    write_id = restart_id(key.watermark)
+    try:
+        yield from execute(key.writing(name, None, key.watermark + 1)._replace(write_id=write_id))
+    except CommandError as error:
+        if error.code != "UNCERTAIN":
+            raise
+        why = str(error).partition(" ")[2]  # The field is absent with or without the delete.
+        raise CommandError(f"nothing was added: {why}", "TRYAGAIN") from None
+
+
+@command(
+    "HINCRBYFLOAT", 4, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    differences="It is a conditional write, because counters hold only integers. The digits are "
+    "those of Redis on x86-64.",
+)  # fmt: skip
+def hincrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Add a decimal number to a field of a hash, and return the field's new value."""
+    if floats.parse(arguments[3]) is None:
+        raise CommandError("value is NaN or Infinity")
+    key, total = TypedKey(session, arguments[1], KeyType.HASH, writes=True), b""
+    name = field_name(arguments[2])
+    key.require_storable(name, b"")
+    yield from key.open()
+
+    def plan(stored: bytes | None) -> Steps[Update | None]:
+        nonlocal total
+        try:
+            floats.parse(current := b"0" if stored is None else stored)
+        except CommandError:
+            raise CommandError("hash value is not a float") from None
+        total = floats.add(current, arguments[3])
+        yield from key.create()
+        return Update(total, NEVER)
+
+    yield from key.rewrite(name, plan)
+    return total
+
+
+# ---- reads -----------------------------------------------------------------------------------
+
+
+@read_command("HGET", 3)
+def hget(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the value of a field of a hash."""
+    return (yield from _values(session, arguments))[0]
+
+
+@read_command("HMGET", -3)
+def hmget(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the values of fields of a hash."""
+    return (yield from _values(session, arguments))
+
+
+@read_command("HEXISTS", 3)
+def hexists(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return whether a hash has a field."""
+    return (yield from _values(session, arguments))[0] is not None
+
+
+@read_command("HSTRLEN", 3)
+def hstrlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the length of the value of a field of a hash."""
+    return len((yield from _values(session, arguments))[0] or b"")
+
+
+@read_command("HLEN", 2, SIZE_COST)
+def hlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the number of fields of a hash."""
+    key = TypedKey(session, arguments[1], KeyType.HASH)
+    yield from key.open()
+    return (yield from count_members(key, _ALL))
+
+
+@read_command("HGETALL", 2, _ORDER)
+def hgetall(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return all fields of a hash with their values."""
+    return {field_of(each): each.value for each in (yield from _all(session, arguments[1]))}
+
+
+@read_command("HKEYS", 2, _ORDER)
+def hkeys(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return all fields of a hash."""
+    return [field_of(each) for each in (yield from _all(session, arguments[1]))]
+
+
+@read_command("HVALS", 2, _ORDER)
+def hvals(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return all values of a hash."""
+    return [each.value for each in (yield from _all(session, arguments[1]))]
+
+
+@read_command("HSCAN", -3, SCAN_DIFFERENCES)
+def hscan(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return some fields of a hash with their values, and the cursor from which to continue."""
+    key = TypedKey(session, arguments[1], KeyType.HASH)
+    cursor, found = yield from scan_members(key, arguments, field_of)
+    return [cursor, [part for each in found for part in (field_of(each), each.value)]]
+
+
+@read_command("HRANDFIELD", -2, RANDOM_DIFFERENCES)
+def hrandfield(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return random fields of a hash."""
+    count, with_values = random_options(arguments, b"WITHVALUES")
+    key = TypedKey(session, arguments[1], KeyType.HASH)
+    found = yield from random_members(key, 1 if count is None else count)
+    if count is None:
+        return field_of(found[0]) if found else None
+    if with_values:
+        return Pairs([(field_of(each), each.value) for each in found])
+    return [field_of(each) for each in found]
+
+
+def _storable(key: bytes, fields: Sequence[bytes]) -> list[bytes]:
+    """Leave out the fields that are too long to exist."""
+    longest = KEY_AND_FIELD_BYTES_MAX - len(key)
+    return [field for field in fields if len(field) <= longest]
+
+
+def _values(session: Session, arguments: list[bytes]) -> Steps[list[bytes | None]]:
+    key = TypedKey(session, arguments[1], KeyType.HASH)
+    fields = _storable(key.key, arguments[2:])
+    found = yield from key.open([field_name(each) for each in fields])
+    values = {field: each.value for field, each in zip(fields, found, strict=True) if each}
+    return [values.get(field) for field in arguments[2:]]
+
+
+def _all(session: Session, name: bytes) -> Steps[list[Member]]:
+    key = TypedKey(session, name, KeyType.HASH)
+    first = yield from key.open_page(_ALL)
+    return in_order_of_writing((yield from key.take(_ALL, None, first=first, advice="use HSCAN")))

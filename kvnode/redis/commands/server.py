@@ -1,0 +1,210 @@
+"""The commands that describe the node: TIME, INFO and CONFIG GET.
+
+They report only values that are true of kvnode, and leave out the fields that it has no value for.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import resource
+import sys
+from collections.abc import Callable, Mapping
+from time import monotonic
+
+import kvnode
+from kvnode.core.ring.types import Durability
+from kvnode.redis.cluster.broker import Kind
+from kvnode.redis.commands.connection import REDIS_VERSION
+from kvnode.redis.commands.key_estimates import keyspace_section, refresh_estimates
+from kvnode.redis.execution.table import command
+from kvnode.redis.monitoring.slow_log import ENTRIES_MAX, SLOW_US
+from kvnode.redis.monitoring.stats import LOOKUPS
+from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.protocol.patterns import Pattern
+from kvnode.redis.protocol.replies import CommandError, Reply, Text
+from kvnode.redis.state.session import Session
+from kvnode.runtime.load import memory_bytes
+from kvnode.runtime.sockets import KEEPALIVE_IDLE_S
+
+_PATTERNS_BYTES_MAX = 4_096
+"""The total length of the patterns of one CONFIG GET, all of which are compiled at once."""
+_KEYSPACE_WAIT_S, _DEFAULT_WAIT_S = 3.0, 0.1
+"""How long INFO waits for new key counts if it names their section, and if it does not."""
+_ALL_SECTIONS = (b"all", b"everything")
+_NOT_BY_DEFAULT = ("Commandstats",)
+
+
+@command("TIME", 1, differences="It reads the node's own clock, which has millisecond precision.")
+def time(session: Session, _: list[bytes]) -> Reply:
+    """Return the time, as seconds and microseconds."""
+    seconds, ms = divmod(session.host.wall_ms(), 1_000)
+    return [str(seconds), str(1_000 * ms)]
+
+
+@command(
+    "INFO",
+    -1,
+    differences="It describes one node, and has only the fields that apply to kvnode. Every node "
+    "reports itself as a standalone master without replicas. The section `keyspace` covers the "
+    "whole cluster. It is estimated from a sample, and can be some seconds old: DBSIZE is exact. "
+    f"Hits and misses count whether these commands found something: {', '.join(sorted(LOOKUPS))}. "
+    "The section `kvnode` is added. In `commandstats`, "
+    "rejected calls count as failed calls, and times include the wait for replicas.",
+)
+def info(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Describe the node."""
+    wanted = {each.lower() for each in arguments[1:]}
+    is_default, is_all = not wanted or b"default" in wanted, not wanted.isdisjoint(_ALL_SECTIONS)
+    if b"keyspace" in wanted:
+        yield from refresh_estimates(session.host, _KEYSPACE_WAIT_S)
+    elif is_default or is_all:
+        yield from refresh_estimates(session.host, _DEFAULT_WAIT_S)
+    sections = [
+        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in read(session).items())
+        for title, read in _SECTIONS.items()
+        if is_all
+        or title.lower().encode() in wanted
+        or (is_default and title not in _NOT_BY_DEFAULT)
+    ]
+    return Text("\r\n".join(sections))
+
+
+@command(
+    "CONFIG GET",
+    -3,
+    differences="It has only the parameters that have a counterpart in kvnode, and every user may "
+    "read them. `appendfsync` describes the selected keyspace.",
+)
+def config_get(session: Session, arguments: list[bytes]) -> Reply:
+    """Return the parameters that match the patterns."""
+    if sum(len(each) + 1 for each in arguments[2:]) > _PATTERNS_BYTES_MAX:
+        raise CommandError(f"the patterns must be at most {_PATTERNS_BYTES_MAX:,} bytes in all")
+    patterns = [Pattern(each.lower()) for each in arguments[2:]]
+    return {
+        name: str(value)
+        for name, value in _parameters(session).items()
+        if any(pattern.matches(name.encode()) for pattern in patterns)
+    }
+
+
+def _parameters(session: Session) -> Mapping[str, object]:
+    limits = session.host.limits
+    keyspace = session.host.node.topology.keyspace(session.keyspace)
+    is_periodic = keyspace is not None and keyspace.durability is Durability.PERIODIC
+    periodic = "everysec" if limits.periodic_sync_ms <= 1_000 else "no"
+    return {
+        "appendfsync": periodic if is_periodic else "always",
+        "appendonly": "yes",
+        "client-query-buffer-limit": limits.client_bytes,
+        "cluster-enabled": "no",
+        "databases": 16,
+        "maxclients": limits.redis_connections,
+        "maxmemory": 0,
+        "maxmemory-policy": "noeviction",
+        "notify-keyspace-events": "",
+        "port" if session.login is None else "tls-port": _port(session),
+        "save": "",
+        "slowlog-log-slower-than": SLOW_US,
+        "slowlog-max-len": ENTRIES_MAX,
+        "tcp-keepalive": KEEPALIVE_IDLE_S,
+        "timeout": 0,
+    }
+
+
+def _port(session: Session) -> str:
+    return session.client.local_address.rpartition(":")[2]
+
+
+def _server(session: Session) -> Mapping[str, object]:
+    uptime_s = int(monotonic() - session.host.started_at)
+    return {
+        "redis_version": REDIS_VERSION,
+        "redis_mode": "standalone",
+        "server_name": "kvnode",
+        "os": f"{platform.system()} {platform.release()} {platform.machine()}",
+        "arch_bits": sys.maxsize.bit_length() + 1,
+        "process_id": os.getpid(),
+        "run_id": session.host.run_id,
+        "tcp_port": _port(session),
+        "server_time_usec": 1_000 * session.host.wall_ms(),
+        "uptime_in_seconds": uptime_s,
+        "uptime_in_days": uptime_s // 86_400,
+    }
+
+
+def _clients(session: Session) -> Mapping[str, object]:
+    return {
+        "connected_clients": len(session.host.sessions),
+        "maxclients": session.host.limits.redis_connections,
+        "blocked_clients": session.host.waiters.blocked,
+        "tracking_clients": 0,
+        "pubsub_clients": session.host.broker.subscriber_count,
+    }
+
+
+def _memory(session: Session) -> Mapping[str, object]:
+    used = memory_bytes()
+    return {
+        "used_memory": used,
+        "used_memory_human": f"{used / (1 << 20):.2f}M",
+        "used_memory_rss": used,
+        "number_of_cached_scripts": len(session.host.scripts),
+        "maxmemory": 0,
+        "maxmemory_policy": "noeviction",
+    }
+
+
+def _stats(session: Session) -> Mapping[str, object]:
+    totals, broker = session.host.totals, session.host.broker
+    return {
+        "total_connections_received": totals.connections,
+        "total_commands_processed": totals.commands,
+        "rejected_connections": totals.rejected_connections,
+        "evicted_keys": 0,
+        "keyspace_hits": session.host.stats.hits,
+        "keyspace_misses": session.host.stats.misses,
+        "pubsub_channels": len(broker.names(Kind.CHANNEL)),
+        "pubsub_patterns": len(broker.names(Kind.PATTERN)),
+        "pubsubshard_channels": len(broker.names(Kind.SHARD_CHANNEL)),
+    }
+
+
+def _cpu(_: Session) -> Mapping[str, object]:
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return {"used_cpu_sys": f"{usage.ru_stime:.6f}", "used_cpu_user": f"{usage.ru_utime:.6f}"}
+
+
+def _command_stats(session: Session) -> Mapping[str, object]:
+    return {
+        f"cmdstat_{name}": f"calls={calls},usec={counts.total_us},"
+        f"usec_per_call={counts.total_us / calls:.2f},failed_calls={calls - counts.outcomes[0]}"
+        for name, counts in session.host.stats
+        if (calls := counts.calls)
+    }
+
+
+def _kvnode(session: Session) -> Mapping[str, object]:
+    node = session.host.node
+    return {
+        "kvnode_version": kvnode.__version__,
+        "kvnode_epoch": node.topology.epoch,
+        "kvnode_members": len(node.topology.members),
+        "kvnode_peers_up": len(node.coordinator.reachable),
+    }
+
+
+_SECTIONS: dict[str, Callable[[Session], Mapping[str, object]]] = {
+    "Server": _server,
+    "Clients": _clients,
+    "Memory": _memory,
+    "Persistence": lambda _: {"loading": 0, "async_loading": 0, "aof_enabled": 1},
+    "Stats": _stats,
+    "Replication": lambda _: {"role": "master", "connected_slaves": 0},
+    "CPU": _cpu,
+    "Modules": lambda _: {},
+    "Commandstats": _command_stats,
+    "Cluster": lambda _: {"cluster_enabled": 0},
+    "Keyspace": keyspace_section,
+    "Kvnode": _kvnode,
+}

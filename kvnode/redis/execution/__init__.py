@@ -1,0 +1,1 @@
+"""The command table, and how a command is checked, latched and run."""

@@ -1,0 +1,422 @@
+"""Finds a command in the table, checks it, and runs it together with its neighbours in a pipeline.
+
+Consecutive commands of a connection form a *wave*, which begins when the previous one has ended.
+The commands of a wave run concurrently. If two of them use the same key and one writes it, the
+second runs in a later *stage* of the wave. A wave holds the latches of all its keys while it runs.
+
+Invariants:
+- A connection gets the replies that it would get if its commands ran one after the other.
+- A command that is unknown, malformed or not permitted has no effect.
+- A bug in one command fails that command. If it stopped the node, the client would repeat the
+  command on the next node, and stop that one too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import accumulate
+from time import monotonic_ns
+from types import GeneratorType
+from typing import Any, NamedTuple
+
+from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
+from kvnode.core.messages import ErrorCode
+from kvnode.redis.execution.latch_modes import modes_of_call
+from kvnode.redis.execution.refusals import reason_for
+from kvnode.redis.execution.resends import may_write
+from kvnode.redis.execution.rights import keyspace_after, note_denial, require_rights, selected_keys
+from kvnode.redis.execution.table import (
+    COMMANDS,
+    READS,
+    SUBCOMMANDS,
+    Allowed,
+    Availability,
+    Command,
+    Order,
+)
+from kvnode.redis.monitoring.slow_log import SLOW_US
+from kvnode.redis.monitoring.spans import with_span
+from kvnode.redis.monitoring.stats import LOOKUPS, UNKNOWN, outcome_of
+from kvnode.redis.procedures.steps import Steps, together
+from kvnode.redis.protocol.parser import ARGUMENT_COST
+from kvnode.redis.protocol.replies import CommandError, Reply, Status, WrongType, shown
+from kvnode.redis.protocol.reply_memory import Postponed, ReplyMemory, size_of_reply
+from kvnode.redis.state.session import Session, Transaction
+from kvnode.redis.state.watch import Watch
+from kvnode.redis.values.headers import retire_if_empty
+from kvnode.redis.values.latching import release_latches, take_latches
+
+ARGUMENTS_MAX = 250_000
+"""The most arguments of a command, and of a wave. They are checked in one turn."""
+NAMED_KEYS_MAX = 100_000
+"""The most keys of a command or a transaction. Their latches are taken in one turn."""
+WAVE_COMMANDS_MAX = 256
+"""The most commands of one connection that run concurrently."""
+WAVE_READS_MAX = 128
+"""A read waits for the next wave if it would bring the wave's keys above this number.
+
+Each key may have a value of the largest size, and all values are held until the wave ends.
+"""
+WAVE_STAGES_MAX = 4
+"""The most stages of a wave. Its first reply is sent only when its last stage has ended."""
+WAVE_ARGUMENTS_PER_KEY = 16
+"""So many arguments of a command such as HSET count as one further key of its wave.
+
+A pipeline of such commands would otherwise have more requests in flight than a node queues.
+"""
+_NAME_BYTES_MAX = 32
+_RUN_ALONE = (Order.ALONE, Order.POP)
+_QUEUED = Status("QUEUED")
+
+
+class Call(NamedTuple):
+    """A command with its arguments, or the reply that it gets without running."""
+
+    command: Command | None
+    arguments: list[bytes]
+    order: Order = Order.READ
+    keys: Sequence[bytes] = ()
+    latches: Modes = {}  # noqa: RUF012 (it is never changed)
+    reply: Reply = None
+
+
+class Wave:
+    """Consecutive commands of one connection, which run in a few stages of concurrent commands."""
+
+    __slots__ = (
+        "_argument_count",
+        "_first_optional",
+        "_key_count",
+        "_last_uses",
+        "_latches",
+        "_stages",
+        "_waited_ns",
+        "calls",
+        "is_full",
+    )
+
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self.is_full = False
+        self._argument_count = self._key_count = self._waited_ns = 0
+        self._first_optional = 1
+        """The position from which all calls only read. The first call is never postponed."""
+        self._stages: list[list[int]] = [[]]
+        """For each stage, the positions of its calls."""
+        self._last_uses: dict[int, tuple[int, int]] = {}
+        """For each latch, the last stage that uses it, and in which mode."""
+        self._latches: Modes = {}
+
+    def add(self, call: Call) -> bool:
+        """Add a call, unless it must wait for the next wave. Return whether it was added."""
+        order, last_uses, latches, stage = call.order, self._last_uses, self._latches, 0
+        key_count = self._key_count + len(call.keys)
+        if order is Order.MEMBERS:
+            key_count += len(call.arguments) // WAVE_ARGUMENTS_PER_KEY
+        argument_count = self._argument_count + len(call.arguments)
+        if self.calls:
+            most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
+            if order in _RUN_ALONE or key_count > most or argument_count > ARGUMENTS_MAX:
+                return False
+            if Order.PUSH in (order, self.calls[0].order) and not _is_like(call, self.calls[0]):
+                return False
+            for name, mode in call.latches.items():
+                if name in last_uses:
+                    used_in, used_as = last_uses[name]
+                    must_wait = order is Order.PUT or not can_share(mode, used_as)
+                    stage = max(stage, used_in + must_wait)
+            if stage == WAVE_STAGES_MAX:
+                return False
+            if stage == len(self._stages):
+                self._stages.append([])
+        for name, mode in call.latches.items():
+            last_uses[name] = stage, mode
+            latches[name] = mode if latches.get(name, mode) == mode else EXCLUSIVE
+        self._stages[stage].append(len(self.calls))
+        self.calls.append(call)
+        self._key_count, self._argument_count = key_count, argument_count
+        if order is not Order.READ:
+            self._first_optional = len(self.calls)
+        self.is_full = order in _RUN_ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
+        return True
+
+    def run(self, session: Session, *, may_postpone: bool = False) -> Steps[list[Reply]]:
+        """Take the latches, run the calls, and return their replies.
+
+        With `may_postpone`, the last calls may get no reply, and must then run in another wave.
+        """
+        session.latches.is_alone = len(self.calls) == 1
+        if self._latches and self._takes_latches(session):
+            began_ns = monotonic_ns()
+            try:
+                yield from take_latches(session, {session.keyspace: self._latches})
+            except CommandError as error:
+                self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
+            self._waited_ns = monotonic_ns() - began_ns
+        replies = yield from self.run_latched(session, may_postpone=may_postpone)
+        if session.latches.holds:
+            release_latches(session)
+        return replies
+
+    def run_latched(self, session: Session, *, may_postpone: bool = False) -> Steps[list[Reply]]:
+        """Run the calls under the latches that the session holds, and return their replies."""
+        count, outer = len(self.calls), session.reply_memory
+        session.reply_memory = memory = ReplyMemory(
+            session.host, count, self._is_read, self._first_optional if may_postpone else count
+        )
+        try:
+            if count == 1:
+                return [(yield from self._run_one(session, self.calls[0]))]
+            if self.calls[0].order is Order.PUSH:
+                return (yield from _run_joined(session, self.calls, self._run_one))
+            replies: dict[int, Reply] = {}
+            for stage in self._stages:
+                results = yield from self._run_stage(session, stage, memory)
+                replies.update(zip(stage, results, strict=True))
+            return [replies[place] for place in range(memory.answered)]
+        finally:
+            memory.release()
+            session.reply_memory = outer
+
+    def _run_stage(
+        self, session: Session, stage: list[int], memory: ReplyMemory
+    ) -> Steps[list[Reply]]:
+        commands = [self._run_one(session, self.calls[place], memory) for place in stage]
+        return together(commands, lambda at: memory.switch_to(stage[at]))
+
+    def _is_read(self, place: int) -> bool:
+        command = self.calls[place].command
+        return command is not None and not may_write(command)
+
+    def _takes_latches(self, session: Session) -> bool:
+        """Return whether to take latches. Even without isolation, the conditional commands of one
+        node take turns, because all but one of concurrent compare-and-set attempts would fail.
+        """
+        keyspace = session.host.node.topology.keyspace(session.keyspace)
+        if keyspace is None:
+            return False
+        return keyspace.isolate_commands or self.calls[0].order is Order.ALONE
+
+    def _run_one(
+        self, session: Session, call: Call, memory: ReplyMemory | None = None
+    ) -> Steps[Reply]:
+        steps = _run_call(session, call, self._waited_ns, memory)
+        command, begin = call.command, session.host.begin_trace
+        if begin is None or command is None or command.availability is Availability.LOCAL:
+            return steps
+        return with_span(
+            steps, begin, command.name, session.keyspace, is_alone=len(self.calls) == 1
+        )
+
+
+def _refused(session: Session, call: Call, error: CommandError, began_ns: int) -> Call:
+    """Return a call that only replies with an error, if it needed the latches that were busy."""
+    if call.command is None or not call.keys:
+        return call
+    session.host.stats.note(call.command.name, began_ns, outcome_of(error))
+    if call.command.name == "WATCH":  # A client that pipelines has already sent its EXEC.
+        session.watch = Watch()
+        session.watch.has_changed = True
+    return Call(None, call.arguments, reply=error.with_traceback(None))
+
+
+def _is_like(call: Call, other: Call) -> bool:
+    return call.command is other.command and call.keys == other.keys
+
+
+def _run_joined(
+    session: Session, calls: list[Call], run: Callable[[Session, Call], Steps[Reply]]
+) -> Steps[list[Reply]]:
+    """Run consecutive pushes as one, and return the reply that each would have got."""
+    first, began_ns = calls[0], monotonic_ns()
+    assert first.command is not None
+    items = [item for call in calls for item in call.arguments[2:]]
+    reply = yield from run(session, first._replace(arguments=first.arguments[:2] + items))
+    replies: list[Reply] = []
+    if isinstance(reply, CommandError) and reply.code == "ERR":
+        for call in calls:  # Nothing was written, and the error may concern only one of them.
+            replies.append((yield from run(session, call)))  # noqa: PERF401 (it yields)
+        return replies
+    for _ in calls[1:]:
+        outcome = [outcome_of(reply)] if isinstance(reply, CommandError) else []
+        session.host.stats.note(first.command.name, began_ns, *outcome)
+    if not isinstance(reply, int):
+        return [reply] * len(calls)
+    sizes = [len(call.arguments) - 2 for call in calls]
+    replies += accumulate(sizes, initial=max(0, reply - len(items)))
+    return replies[1:]
+
+
+def prepare(session: Session, arguments: list[bytes]) -> Call:
+    """Return the call for a command, after all commands of `Order.ALONE` before it have ended.
+
+    After MULTI, this queues the command.
+    """
+    transaction, name = session.transaction, UNKNOWN
+    try:
+        command = find_command(arguments)
+        name = session.last_command = command.name
+        if len(arguments) > ARGUMENTS_MAX:
+            raise _too_many("command", ARGUMENTS_MAX, "arguments")
+        if len(arguments) > NAMED_KEYS_MAX and len(command.keys.of(arguments)) > NAMED_KEYS_MAX:
+            raise _too_many("command", NAMED_KEYS_MAX, "keys")
+        if transaction is not None and Allowed.IN_MULTI not in command.allowed:
+            _queue(session, transaction, command, arguments)
+            return Call(None, arguments, reply=_QUEUED)
+        require_rights(session, command, arguments)
+        if session.is_subscribed and session.protocol == 2:
+            _require_allowed_while_subscribed(command)
+    except CommandError as error:
+        session.host.stats.note(name, monotonic_ns(), outcome_of(error))
+        note_denial(session, session.last_command, error)
+        if transaction is not None:
+            transaction.has_error = True
+        if arguments[0][:_NAME_BYTES_MAX].upper() == b"EXEC":
+            session.transaction = session.watch = None
+            why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
+            return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
+        return Call(None, arguments, reply=error.with_traceback(None))
+    order = command.order if isinstance(command.order, Order) else command.order(arguments)
+    keys = selected_keys(session, command, arguments)
+    latches = modes_of_call(session, command, order, arguments, keys)
+    return Call(command, arguments, order, keys, latches)
+
+
+def waves_of(session: Session, commands: Iterable[list[bytes]]) -> Iterator[Wave]:
+    """Divide commands into waves. Run each wave to its end before asking for the next one."""
+    wave = Wave()
+    for arguments in commands:
+        call = prepare(session, arguments)
+        if not wave.add(call):
+            yield wave
+            wave = Wave()
+            wave.add(call)
+        if wave.is_full:
+            yield wave
+            wave = Wave()
+    if wave.calls:
+        yield wave
+
+
+def run_alone(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Check and run a command on behalf of another one. Return its reply, which may be an error."""
+    return _run_call(session, prepare(session, arguments))
+
+
+def _run_call(
+    session: Session, call: Call, waited_ns: int = 0, memory: ReplyMemory | None = None
+) -> Steps[Reply]:
+    command = call.command
+    if command is None:
+        return call.reply
+    stats, began_ns = session.host.stats, monotonic_ns() - waited_ns - session.blocked_ns
+    try:
+        try:
+            reply: Any = command.handler(session, call.arguments)
+            if type(reply) is GeneratorType:
+                reply = yield from reply
+        except WrongType:
+            # A key without members has no type. A command that shares the latch may have retired
+            # the key first, so the second attempt does not depend on what this one finds.
+            for key in dict.fromkeys(call.keys):
+                yield from retire_if_empty(session, key)
+            reply = command.handler(session, call.arguments)
+            if type(reply) is GeneratorType:
+                reply = yield from reply
+        if memory is not None and call.order is Order.READ:
+            memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.
+    except Postponed:
+        return None
+    except CommandError as error:
+        took_us = stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
+        if took_us >= SLOW_US:
+            _note_slow(session, command, call, took_us)
+        note_denial(session, command.name, error)
+        if session.watch is not None and isinstance(error, WrongType):
+            _note_watched(session, call, error)
+        return error.with_traceback(None)
+    except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
+        session.host.on_bug(command.name, bug)
+        stats.note(command.name, began_ns + session.blocked_ns, ErrorCode.INTERNAL)
+        text = "internal error in the node; see its log"
+        return CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
+    if (took_us := stats.note(command.name, began_ns + session.blocked_ns)) >= SLOW_US:
+        _note_slow(session, command, call, took_us)
+    if command.name in LOOKUPS:
+        stats.note_lookup(command.name, len(call.keys), reply)
+    if session.watch is not None:
+        _note_watched(session, call, reply)
+    result: Reply = reply
+    return result
+
+
+def _note_slow(session: Session, command: Command, call: Call, took_us: int) -> None:
+    client = session.client.address, session.name
+    session.host.slow_log.add(command.name, call.keys, len(call.arguments), took_us, client)
+
+
+def _note_watched(session: Session, call: Call, reply: Reply) -> None:
+    assert session.watch is not None and call.command is not None
+    name, is_read = call.command.name, call.command.roles == READS
+    session.watch.note(session.keyspace, name, call.arguments, call.keys, reply, is_read=is_read)
+
+
+def find_command(arguments: list[bytes]) -> Command:
+    """Return the command that the arguments name, and check their number."""
+    name = arguments[0][:_NAME_BYTES_MAX].upper()
+    command = COMMANDS.get(name)
+    if len(arguments) > 1 and name in SUBCOMMANDS:
+        second = arguments[1][:_NAME_BYTES_MAX].upper()
+        if (command := SUBCOMMANDS[name].get(second)) is None:
+            why = (
+                reason_for(name + b"|" + second) or f"kvnode has no such {name.decode()} subcommand"
+            )
+            raise CommandError(f"unknown subcommand '{shown(arguments[1])}': {why}")
+    if command is None:
+        if name in SUBCOMMANDS:
+            raise wrong_arity(name.decode())
+        why = reason_for(name) or "kvnode has no such command"
+        raise CommandError(f"unknown command '{shown(arguments[0])}': {why}")
+    if len(arguments) != command.arity and not len(arguments) >= -command.arity > 0:
+        raise wrong_arity(command.name)
+    return command
+
+
+def wrong_arity(name: str) -> CommandError:
+    """Return Redis's error for a wrong number of arguments."""
+    return CommandError(f"wrong number of arguments for '{name.lower().replace(' ', '|')}' command")
+
+
+def _require_allowed_while_subscribed(command: Command) -> None:
+    """Refuse a command whose reply a RESP 2 client could not distinguish from a message."""
+    if Allowed.WHILE_SUBSCRIBED not in command.allowed:
+        raise CommandError(
+            f"Can't execute '{command.name.lower().replace(' ', '|')}': only (P|S)SUBSCRIBE / "
+            "(P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+        )
+
+
+def _too_many(whole: str, most: int, parts: str) -> CommandError:
+    return CommandError(f"a {whole} can have at most {most:,} {parts}: divide it into several")
+
+
+def _queue(
+    session: Session, transaction: Transaction, command: Command, arguments: list[bytes]
+) -> None:
+    """Check a command in the keyspace in which it will run, and add it to the transaction."""
+    if transaction.keyspace != session.keyspace:
+        session = replace(session, keyspace=transaction.keyspace)
+    require_rights(session, command, arguments, in_advance=True)
+    max_bytes = session.host.limits.client_bytes
+    size = sum(map(len, arguments)) + ARGUMENT_COST * len(arguments)
+    if transaction.size + size > max_bytes:
+        raise CommandError(f"the commands of a transaction must be at most {max_bytes:,} bytes")
+    added = set(command.keys.of(arguments)) - transaction.keys
+    if len(transaction.keys) + len(added) > NAMED_KEYS_MAX:
+        raise _too_many("transaction", NAMED_KEYS_MAX, "different keys")
+    transaction.keys |= added
+    transaction.may_write |= may_write(command)
+    transaction.size += size
+    transaction.commands.append(arguments)
+    transaction.keyspace = keyspace_after(session, command, arguments)

@@ -1,0 +1,131 @@
+"""Keeps runs from overlapping even if a latch is lost, by a stored lock on each of their keys.
+
+A lock is a lease (kvnode.redis.values.leases) with a name of its own, so the commands of
+the run can still take the key's ordinary lease.
+
+Invariants:
+- A run that waits for a lock holds only locks that sort before it, so runs cannot deadlock.
+- A run starts commands only while at least half of each lease is left, and reports success only if
+  it has held every lock until its last command has ended.
+
+A run has its latches first, so it finds a lock taken only after a failure, or if latches do not
+reach beyond its node. It then polls about as often as a lease can change hands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+from kvnode.core.users.rights import Role
+from kvnode.redis.procedures.steps import Steps, sleep
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.session import Session
+from kvnode.redis.values import leases
+from kvnode.redis.values.access import is_usable
+from kvnode.redis.values.latching import contended, longest_wait_ms, without_latches
+from kvnode.redis.values.leases import Lease, Name
+from kvnode.runtime.clock import now_us
+
+T = TypeVar("T")
+
+LOCKS_MAX = 1_024
+"""The most keys that one run can lock."""
+_LOCKS_PER_STEP = 32
+_PURPOSE = b"lock"
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _PAUSE_GROWTH = 0.003, 0.1, 1.25
+
+
+def require_allowed(session: Session) -> None:
+    """Refuse a run that is not atomic, if the node is configured to do so."""
+    if not session.host.limits.multi_key_scripts:
+        raise CommandError(
+            "a script or a watched transaction must use one string key only, because "
+            "multi_key_scripts is false",
+            "CROSSSLOT",
+        )
+
+
+def run_locked(
+    session: Session, names: Iterable[Name], run: Callable[[Locks], Steps[T]]
+) -> Steps[T]:
+    """Lock keys, and return the result of `run`, which must call `Locks.keep` before each command.
+
+    Raises:
+        CommandError: The keys could not be locked, a lock was lost, or `run` raised it.
+    """
+    require_allowed(session)
+    wanted = sorted(name for name in dict.fromkeys(names) if _is_lockable(session, name))
+    if len(wanted) > LOCKS_MAX:
+        what = "a script or a watched transaction"
+        raise CommandError(f"{what} can lock at most {LOCKS_MAX:,} keys, got {len(wanted):,}")
+    locks = Locks(session)
+    try:
+        yield from locks.acquire(wanted, now_us() + 1_000 * longest_wait_ms(session))
+        result = yield from run(locks)
+    except Exception:
+        yield from locks.release()
+        raise
+    if not (yield from locks.release()):
+        text = "the commands ran, but a lock ended first, so another run may have overlapped"
+        raise CommandError(text, "UNCERTAIN")
+    return result
+
+
+def _is_lockable(session: Session, name: Name) -> bool:
+    """Return whether a key can exist, and the caller may write it and thus delay its writers."""
+    if not is_usable(name.key) or session.host.node.topology.keyspace(name.keyspace) is None:
+        return False
+    return session.host.gate is None or session.user().may(Role.WRITE, name.keyspace, name.key)
+
+
+class Locks:
+    """The locks of one run."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._held: list[Lease] = []
+
+    def acquire(self, wanted: list[Name], deadline_us: int) -> Steps[None]:
+        """Take the locks of keys that are given in ascending order."""
+        session, holder, pause_s = self._session, None, _FIRST_PAUSE_S
+        while rest := wanted[len(self._held) :]:
+            yield from self.keep()
+            # While it waits for one lock, a run must not keep taking later ones from others.
+            some = rest[: _LOCKS_PER_STEP if holder is None else 1]
+            results = yield from leases.acquire_all(session, some, _PURPOSE)
+            while results and isinstance(results[0], Lease):
+                self._held.append(results[0])
+                del results[0]
+            if not results:
+                holder = None
+                continue
+            yield from leases.release_all([each for each in results if isinstance(each, Lease)])
+            if isinstance(results[0], CommandError):
+                raise results[0]
+            if now_us() >= deadline_us:
+                raise contended()
+            # Only a slow holder lengthens the pause, so a run that has waited is not put behind.
+            pause_s = _PAUSE_GROWTH * pause_s if results[0] == holder else _FIRST_PAUSE_S
+            holder, pause_s = results[0], min(pause_s, _LONGEST_PAUSE_S)
+            yield from without_latches(session, sleep(session.host.random.uniform(0, pause_s)))
+
+    def keep(self) -> Steps[None]:
+        """Renew the locks if half of their lifetime has passed.
+
+        Raises:
+            CommandError: A lock is lost. The code is TRYAGAIN, whatever the run has written.
+        """
+        soon_us = now_us() + 500 * leases.lease_ms(self._session)
+        if all(each.ends_us > soon_us for each in self._held):
+            return
+        renewed = yield from leases.renew_all(self._session, self._held)
+        self._held = [new or old for new, old in zip(renewed, self._held, strict=True)]
+        if None in renewed:
+            raise CommandError("the lock of a key could not be renewed", "TRYAGAIN")
+
+    def release(self) -> Steps[bool]:
+        """Release the locks, and return whether all of them have lasted until now."""
+        held, self._held = self._held, []
+        is_in_time = all(now_us() < each.ends_us for each in held)
+        return all((yield from leases.release_all(held))) or is_in_time

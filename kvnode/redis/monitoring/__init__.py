@@ -1,0 +1,1 @@
+"""The statistics, slow log and spans of Redis commands."""

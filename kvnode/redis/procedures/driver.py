@@ -1,0 +1,208 @@
+"""Performs the steps of running commands (kvnode.redis.procedures.steps).
+
+The requests that all connections of one caller make in one pass of the event loop form one batch of
+the executor. They therefore share replication messages and syncs, as the operations of a frame do.
+Each connection continues as soon as its own requests are answered. Equal reads of a typed key in
+one batch are made once. That read begins after all were requested, so it is recent enough.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+from kvnode.core.constants import FRAME_OPERATIONS_MAX
+from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
+from kvnode.redis.procedures.steps import AsNode, Steps, Traced
+from kvnode.runtime.access.principals import ANYBODY, CALLER
+from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.requests import Caller, Read, Request, Response, ScanResult
+
+_SMALL_VALUE_BYTES = 4 << 10
+"""Values of up to this size do not count towards the limit on the values of running steps."""
+THIS_NODE = Caller(ANYBODY, share="the node's Redis commands")
+_REPEATS_MAX = 16
+"""The most flushes after which one request is started again."""
+
+
+class _Run:
+    """A generator that has been started and has not returned."""
+
+    __slots__ = ("caller", "missing", "on_done", "responses", "steps", "value_bytes")
+
+    def __init__(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> None:
+        self.steps, self.caller, self.on_done = steps, caller, on_done
+        self.responses: list[Response | None] = []
+        self.missing = self.value_bytes = 0
+
+
+class _Batch:
+    """The requests of one caller, and for each the run and the position that it belongs to."""
+
+    __slots__ = ("caller", "owners", "repeats", "requests", "sharers")
+
+    def __init__(self, caller: Caller, repeats: int = 0) -> None:
+        self.caller, self.repeats = caller, repeats
+        self.requests: list[Request] = []
+        self.owners: list[tuple[_Run, int]] = []
+        self.sharers: dict[int, list[tuple[_Run, int]]] = {}
+        """By the position of a read, the further runs that get its response."""
+
+    def share_reads(self) -> None:
+        """Keep only the first of equal reads of a header or a member."""
+        requests, owners = self.requests, self.owners
+        self.requests, self.owners = [], []
+        positions: dict[Read, int] = {}
+        for request, owner in zip(requests, owners, strict=True):
+            if type(request) is Read and (request.with_header or request.collection):
+                position = positions.setdefault(request, len(self.requests))
+                if position < len(self.requests):
+                    self.sharers.setdefault(position, []).append(owner)
+                    continue
+            self.requests.append(request)
+            self.owners.append(owner)
+
+
+class Driver:
+    """Runs the commands of all Redis connections of a node.
+
+    Args:
+        executor: Runs the requests.
+        fail: Stops the node because of a bug.
+        value_bytes_max: Limits the values that have been read for steps that are still waiting for
+            other responses. Further reads fail as overloaded, except for the first one of a step.
+    """
+
+    def __init__(
+        self, executor: Executor, fail: Callable[[BaseException], None], value_bytes_max: int
+    ) -> None:
+        self._free_bytes = value_bytes_max
+        self._executor = executor
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
+        self._batches: dict[int, _Batch] = {}
+        """The batches that have not been started, by the identity of their `Caller`."""
+        self._tasks: set[asyncio.Future[Any]] = set()
+        self.running = 0
+        """The number of generators that have not returned."""
+
+    def run(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> None:
+        """Run a generator to its end. `on_done` gets its result, possibly before this returns."""
+        self.running += 1
+        self._resume(_Run(steps, caller, on_done), steps.send, None)
+
+    def close(self) -> None:
+        """Abandon the commands that wait for a coroutine, because the node stops."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _resume(self, run: _Run, resume: Callable[[Any], Any], value: Any) -> None:
+        try:
+            step = resume(value)
+            while step == []:
+                step = run.steps.send([])
+        except StopIteration as done:
+            result = done.value
+        else:
+            if type(step) is list:
+                self._enqueue(run, step, run.caller)
+            elif type(step) is AsNode:
+                self._enqueue(run, step.requests, THIS_NODE)
+            elif type(step) is Traced:
+                self._enqueue(run, step.requests, run.caller._replace(trace=step.trace))
+            elif isinstance(step, asyncio.Future):
+                step.add_done_callback(partial(self._on_awaited, run))
+            else:
+                self._await(run, step)
+            return
+        self.running -= 1
+        run.on_done(result)
+
+    def _enqueue(self, run: _Run, requests: list[Request], caller: Caller) -> None:
+        assert requests, "a step needs at least one request"
+        if not self._batches:
+            self._loop.call_soon(self._start_batches)
+        if (batch := self._batches.get(id(caller))) is None:
+            batch = self._batches[id(caller)] = _Batch(caller)
+        run.missing = len(requests)
+        run.responses = [None] * run.missing
+        batch.requests += requests
+        batch.owners += [(run, place) for place in range(run.missing)]
+
+    def _start_batches(self) -> None:
+        batches, self._batches = self._batches, {}
+        try:
+            for batch in batches.values():
+                if len(batch.requests) > 2:
+                    batch.share_reads()
+                for start in range(0, len(batch.requests), FRAME_OPERATIONS_MAX):
+                    end = start + FRAME_OPERATIONS_MAX
+                    on_response = partial(self._on_response, batch, start)
+                    self._executor.start(batch.requests[start:end], batch.caller, on_response)
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._fail(exc)
+
+    def _on_response(self, batch: _Batch, start: int, position: int, response: Response) -> None:
+        position += start
+        if type(response) is Failure and self._repeat_if_flushed(batch, position, response):
+            return
+        self._deliver(*batch.owners[position], response)
+        for run, place in batch.sharers.get(position, ()):
+            self._deliver(run, place, response)
+
+    def _deliver(self, run: _Run, place: int, response: Response) -> None:
+        size = 0
+        if type(response) is GetResult:
+            size = len(response.value or b"")
+        elif type(response) is ScanResult:
+            size = sum([len(row.value) for row in response.rows])
+        if size > _SMALL_VALUE_BYTES:
+            if run.value_bytes and size > self._free_bytes:
+                text = "node overloaded: the values that Redis commands are reading fill its memory"
+                response = Failure(0, ErrorCode.OVERLOADED, Outcome.NONE, text, 0, ())
+            else:
+                run.value_bytes += size
+                self._free_bytes -= size
+        run.responses[place] = response
+        run.missing -= 1
+        if not run.missing:
+            self._free_bytes += run.value_bytes
+            run.value_bytes = 0
+            self._resume(run, run.steps.send, run.responses)
+
+    def _repeat_if_flushed(self, batch: _Batch, position: int, failure: Failure) -> bool:
+        """Start a request again if a flush has ended its generation. Return whether it did."""
+        request = batch.requests[position]
+        if failure.code is not ErrorCode.UNKNOWN_KEYSPACE or failure.outcome is Outcome.UNCERTAIN:
+            return False
+        keyspace = self._executor.validator.topology.keyspace(request.keyspace)
+        if keyspace is None or not keyspace.flushed or batch.repeats >= _REPEATS_MAX:
+            return False
+        again = _Batch(batch.caller, batch.repeats + 1)
+        again.requests, again.owners = [request], [batch.owners[position]]
+        again.sharers[0] = batch.sharers.get(position, [])
+        self._executor.start(again.requests, again.caller, partial(self._on_response, again, 0))
+        return True
+
+    def _await(self, run: _Run, work: Coroutine[Any, Any, Any]) -> None:
+        context = Context()
+        context.run(CALLER.set, run.caller.principal)
+        task = self._loop.create_task(work, context=context)
+        self._tasks.add(task)
+        task.add_done_callback(partial(self._on_awaited, run))
+
+    def _on_awaited(self, run: _Run, task: asyncio.Future[Any]) -> None:
+        self._tasks.discard(task)
+        try:
+            if task.cancelled():
+                self.running -= 1
+                run.steps.close()
+            elif (error := task.exception()) is not None:
+                self._resume(run, run.steps.throw, error)
+            else:
+                self._resume(run, run.steps.send, task.result())
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._fail(exc)

@@ -1,0 +1,196 @@
+"""The steps by which a command uses the store.
+
+A command is a generator. It yields a step, is resumed with the step's result, and finally returns
+its reply. It performs no I/O itself, so `Driver` can combine the requests of many commands into one
+batch of the executor, without a task for each.
+
+| a command yields | and is resumed with |
+|---|---|
+| a list of requests, to run with its caller's permissions | a list of their responses |
+| `AsNode(requests)`, to run with all permissions | a list of their responses |
+| `Traced(requests, trace)`, a list that belongs to a trace | a list of their responses |
+| a future, to wait without the cost of a task | its result |
+| a coroutine, for work other than reads and writes | its result, or its exception |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.redis.protocol.replies import CommandError, WrongType
+from kvnode.runtime.clients.requests import Request
+from kvproto.traces import Trace
+from kvproto.typed_keys import WRONG_TYPE
+
+T = TypeVar("T")
+
+REQUESTS_PER_STEP = 256
+"""The most requests that one command has in flight. It sends further ones in later steps."""
+
+
+class AsNode(NamedTuple):
+    """Requests for the node's own bookkeeping. The command has checked its caller's rights."""
+
+    requests: list[Request]
+
+
+class Traced(NamedTuple):
+    """A command's requests, to which kvnode.redis.monitoring.spans has attached its span."""
+
+    requests: list[Request]
+    trace: Trace
+
+
+Step: TypeAlias = list[Request] | AsNode | Traced | asyncio.Future[Any] | Coroutine[Any, Any, Any]
+Steps: TypeAlias = Generator[Step, Any, T]
+
+_ERROR_CODES = {
+    ErrorCode.UNAVAILABLE: "NOREPLICAS",
+    ErrorCode.TIMEOUT: "TRYAGAIN",
+    ErrorCode.OVERLOADED: "TRYAGAIN",
+    ErrorCode.STALE_EPOCH: "TRYAGAIN",
+    ErrorCode.STORAGE_FULL: "OOM",
+    ErrorCode.UNAUTHENTICATED: "NOAUTH",
+    ErrorCode.PERMISSION_DENIED: "NOPERM",
+}
+
+
+def error_of(failure: Failure) -> CommandError:
+    """Return the error reply for a failed request."""
+    if failure.outcome is Outcome.UNCERTAIN:
+        return CommandError(failure.message, "UNCERTAIN")
+    if failure.message.startswith(WRONG_TYPE):
+        return WrongType()
+    return CommandError(failure.message, _ERROR_CODES.get(failure.code, "ERR"), failure.code)
+
+
+def execute(request: Request) -> Steps[Any]:
+    """Run one request, and return its result.
+
+    Raises:
+        CommandError: The request failed.
+    """
+    (response,) = yield [request]
+    if isinstance(response, Failure):
+        raise error_of(response)
+    return response
+
+
+def read_all(
+    requests: Sequence[Request], keep: Callable[[Any], Any] | None = None
+) -> Steps[list[Any]]:
+    """Run any number of requests that change nothing, and return their results.
+
+    `keep` reduces each result to the part that the caller needs.
+
+    Raises:
+        CommandError: A request failed.
+    """
+    results: list[Any] = []
+    for start in range(0, len(requests), REQUESTS_PER_STEP):
+        responses = yield list(requests[start : start + REQUESTS_PER_STEP])
+        for response in responses:
+            if isinstance(response, Failure):
+                raise error_of(response)
+        results += responses if keep is None else map(keep, responses)
+    return results
+
+
+def write_all(requests: Sequence[Request]) -> Steps[list[Any]]:
+    """Run any number of writes to different keys, and return their results.
+
+    Raises:
+        CommandError: A write failed. The code is UNCERTAIN if any write may have been applied.
+    """
+    results: list[Any] = []
+    for start in range(0, len(requests), REQUESTS_PER_STEP):
+        results += yield list(requests[start : start + REQUESTS_PER_STEP])
+        failures = [each for each in results[start:] if isinstance(each, Failure)]
+        if not failures:
+            continue
+        worst = max(failures, key=lambda failure: failure.outcome)
+        if applied := len(results) - len(failures):
+            text = f"only {applied:,} of {len(requests):,} writes are confirmed: {worst.message}"
+            raise CommandError(text, "UNCERTAIN")
+        raise error_of(worst)
+    return results
+
+
+def wait(work: Coroutine[Any, Any, T]) -> Steps[T]:
+    """Run a coroutine in a task, with the command's caller as `CALLER`, and return its result."""
+    result: T = yield work
+    return result
+
+
+def sleep(seconds: float) -> Steps[None]:
+    """Wait for some time. With 0, only let the other connections run."""
+    return wait(asyncio.sleep(seconds))
+
+
+def as_node(command: Steps[T]) -> Steps[T]:
+    """Run a generator's requests with all permissions, and return its result."""
+    try:
+        step = next(command)
+        while True:
+            step = yield from _pass_on(
+                AsNode(step) if step and type(step) is list else step, command
+            )
+    except (StopIteration, _Returned) as done:
+        result: T = done.value
+        return result
+    finally:
+        command.close()
+
+
+def together(
+    commands: Sequence[Steps[T]], on_switch: Callable[[int], None] | None = None
+) -> Steps[list[T]]:
+    """Run generators in lockstep, with their requests in one list, and return their results.
+
+    `on_switch` gets the position of each generator before that generator continues.
+    """
+    results: dict[int, T] = {}
+    ready: list[tuple[int, Any]] = [(place, None) for place in range(len(commands))]
+    while ready:
+        requests: list[Request] = []
+        waiting = []
+        for place, value in ready:
+            if on_switch is not None:
+                on_switch(place)
+            try:
+                step = commands[place].send(value)
+                while not isinstance(step, list):
+                    step = yield from _pass_on(step, commands[place])
+            except _Returned as done:
+                results[place] = done.value
+            except StopIteration as done:
+                results[place] = done.value
+            else:
+                waiting.append((place, len(requests), len(requests) + len(step)))
+                requests += step
+        responses = (yield requests) if requests else []
+        ready = [(place, responses[start:end]) for place, start, end in waiting]
+    return [results[place] for place in range(len(commands))]
+
+
+class _Returned(Exception):
+    """Carries a generator's result through another generator, which StopIteration cannot cross."""
+
+    def __init__(self, value: Any) -> None:
+        super().__init__()
+        self.value = value
+
+
+def _pass_on(step: Step, command: Steps[Any]) -> Steps[Step]:
+    """Have a step performed on its own, resume the command, and return the command's next step."""
+    try:
+        try:
+            result = yield step
+        except Exception as exc:  # noqa: BLE001 (passed on to the command)
+            return command.throw(exc)
+        return command.send(result)
+    except StopIteration as done:
+        raise _Returned(done.value) from None

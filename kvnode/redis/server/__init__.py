@@ -1,0 +1,1 @@
+"""The entry points of the front end: Redis connections, the gRPC call and the metrics."""

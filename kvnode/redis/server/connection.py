@@ -1,0 +1,493 @@
+"""One Redis connection: reads commands, runs them one wave at a time, and writes the replies.
+
+Invariants:
+- Replies are written in the order of their commands.
+- A failed command does not close the connection, because some clients repeat a command if it
+  closes. Only malformed input, a limit on memory, or the state of the node or the user does.
+- A client that does not read its replies gets no further commands run. Its input is still read, up
+  to `client_bytes`, because many clients write a whole pipeline before they read any reply.
+- A command that has begun runs to its end, even if its client disconnects. A blocked command
+  ends without a reply as soon as its client stops sending, or its connection is to be closed.
+- A connection returns to the event loop after a few milliseconds, however much input it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable
+from operator import attrgetter
+from time import monotonic
+from typing import NamedTuple, cast
+
+from kvnode.redis.execution.dispatch import WAVE_COMMANDS_MAX, Call, Wave, prepare
+from kvnode.redis.execution.resends import ResendGuard
+from kvnode.redis.procedures.driver import Driver
+from kvnode.redis.protocol.parser import CommandParser, HttpRequest, ProtocolError
+from kvnode.redis.protocol.replies import Reply, encode
+from kvnode.redis.state.logins import NOBODY
+from kvnode.redis.state.session import Session
+from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
+from kvnode.runtime.clients.requests import Caller
+from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
+from kvnode.runtime.rejections import error_line, http_error
+
+log = logging.getLogger(__name__)
+
+READ_AHEAD_BYTES = 1 << 20
+"""Reading pauses while this many bytes of commands wait for earlier commands to end."""
+UNREAD_BYTES_MAX = 2 << 20
+"""No command begins while more than this many bytes of replies wait for the client."""
+WAVE_BYTES = 4 << 20
+"""A wave ends at this size of its commands, and at this expected size of its replies."""
+STALL_S = 10.0
+"""How long the node waits for a client that is closing, or that only writes and never reads."""
+RECEIPT_MS = 1_000
+"""How long the work that follows a blocking command waits for the client's next command.
+
+A consumer such as Celery records an item elsewhere before it asks for the next one. If this node
+dies in between, that write fails, and only the pop's claim keeps the item from being lost.
+"""
+_FIRST_WAVE_COMMANDS = 32
+"""The size limit of a connection's first wave, when nothing is known about its replies."""
+_SLICE_BYTES = 16 << 10
+"""The input is parsed in pieces of this size, so that parsing can be interrupted."""
+_TURN_S = 0.003
+_TURN_WORK = 64
+"""A connection does at least this much per pass of the event loop. A command is one unit of work,
+and so are `_WORK_BYTES` of input or output.
+"""
+_WORK_BYTES = 512
+_COMMAND_OF = attrgetter("command")
+_FIRST_BYTE = re.compile(rb"[\s!-~]")
+
+
+class Shared(NamedTuple):
+    """What all Redis connections of a node have in common.
+
+    Attributes:
+        driver: Runs the commands.
+        partial_messages: Limits the input and the transactions of authenticated connections.
+        unread_output: Limits their unread replies.
+        check_pause: Closes the connections if the process has just been suspended.
+        web_port: The node's HTTP port, for the error that an HTTP request gets.
+    """
+
+    driver: Driver
+    partial_messages: PartialMessages
+    unread_output: UnreadOutput
+    check_pause: Callable[[], None]
+    web_port: int
+
+
+class RedisConnection(asyncio.Protocol):
+    """The protocol of a connection that the listener has recognized as Redis.
+
+    Args:
+        transport: The connection, whose protocol this object becomes.
+        open_session: Returns the session for this connection.
+        shared: The node's driver and budgets.
+        ticket: Counts the connection towards the limits on unauthenticated callers.
+        on_closed: Called once the connection has ended.
+    """
+
+    reports_replies = True
+
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        open_session: Callable[[RedisConnection], Session],
+        shared: Shared,
+        ticket: Ticket,
+        on_closed: Callable[[RedisConnection], None],
+    ) -> None:
+        self._transport, self._shared = transport, shared
+        self._ticket, self._on_closed = ticket, on_closed
+        self._loop = asyncio.get_running_loop()
+        self.address = _address(transport, "peername")
+        self.local_address = _address(transport, "sockname")
+        self.opened_at = self.active_at = monotonic()
+        self._backlog = bytearray()
+        """The input that the parser has not been given yet."""
+        self._parser = CommandParser()
+        self._waiting: list[Call] = []
+        """The commands that did not fit into an earlier wave, or that it has postponed."""
+        self._running: list[Call] = []
+        self._resends = ResendGuard()
+        self._error: ProtocolError | None = None
+        self._out: list[bytes] = []
+        self._out_bytes = 0
+        self._wave_commands = _FIRST_WAVE_COMMANDS
+        self._wave_bytes = self._held_bytes = self._counted_bytes = self._work = 0
+        self._is_running = self._is_advancing = self._is_scheduled = False
+        self._is_write_paused = self._is_read_paused = self.has_eof = False
+        self.is_closing = False
+        """Whether no further command begins."""
+        self._is_finished = False
+        """Whether nothing more is written."""
+        self._has_dropped_input = self._has_hung_up = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._receipt_timer: asyncio.TimerHandle | None = None
+        self.session = open_session(self)
+
+    def start(self, first: bytes) -> None:
+        """Begin to serve the connection. `first` holds the bytes that were already read from it."""
+        self._transport.set_protocol(self)
+        self._ticket.close = self._on_unauthenticated_limit
+        session = self.session
+        if session.is_authenticated:
+            self._ticket.release()
+        elif session.login is not None and session.login.has_certificate:
+            self._is_running = True
+            self._shared.driver.run(session.login.with_certificate(), NOBODY, self._on_holder)
+        if first and not _FIRST_BYTE.match(first):
+            # The parser would wait for the end of the line, which may never come.
+            self._error = ProtocolError("this port serves gRPC and the Redis protocol")
+        self.data_received(first)
+
+    def reject(self, error: bytes) -> None:
+        """Instead of serving the connection, send it an encoded error and close it."""
+        self._transport.set_protocol(self)
+        self._ticket.close = lambda _: self.abort()
+        self.session.become(NOBODY)
+        self.push(error)
+        self._has_dropped_input = True
+        self.close()
+
+    # ---- called by the transport ---------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        """Buffer input, and run the commands that are complete."""
+        self._shared.check_pause()
+        if self.is_closing:
+            self._has_dropped_input = True
+            return
+        self._backlog += data
+        self._advance()
+
+    def eof_received(self) -> bool:
+        """Keep the connection open until the commands that have arrived are answered."""
+        self.has_eof = True
+        self.session.interrupt()
+        self._advance()
+        return not self._is_finished
+
+    def pause_writing(self) -> None:
+        """Note that `resume_writing` will report when the client has read its replies."""
+        self._is_write_paused = True
+
+    def resume_writing(self) -> None:
+        """Continue with the next commands."""
+        self._is_write_paused = False
+        self._shared.unread_output.forget(self)
+        self._schedule()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Drop the commands that have not begun."""
+        self.is_closing = self._is_finished = True
+        self.session.interrupt()
+        self._drop_input()
+        self._set_timer(None)
+        self._on_receipt()
+        self._shared.unread_output.forget(self)
+        self._ticket.release()
+        if self.session.login is not None:
+            self.session.login.close()
+        self._on_closed(self)
+
+    # ---- called by commands and by the node ----------------------------------------------
+
+    @property
+    def input_bytes(self) -> int:
+        """The memory held by input that has not become a command yet."""
+        return len(self._backlog) + self._parser.buffered_bytes
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes that wait for the client to read them."""
+        return self._transport.get_write_buffer_size()
+
+    def push(self, data: bytes) -> None:
+        """Send an encoded message that is not the reply to a command."""
+        self._out.append(data)
+        self._flush()
+
+    def hold(self, size: int) -> None:
+        """Count `size` bytes towards the limits on memory, until the running command ends."""
+        self._held_bytes = size
+        self._count_memory(is_new=False)
+
+    def close(self) -> None:
+        """Close the connection once the commands that are running have been answered."""
+        self.is_closing = True
+        self.session.interrupt()
+        self._advance()
+
+    def hang_up(self) -> None:
+        """Close the connection once the running command has ended, without sending its reply."""
+        self.is_closing = self._has_hung_up = True
+
+    def abort(self) -> None:
+        """Close the connection at once, and drop its unsent bytes."""
+        self.is_closing = self._is_finished = True
+        self._transport.abort()
+
+    def evict(self) -> None:
+        """Close the connection at once, because the node's clients hold too much memory."""
+        if self.session.is_subscribed and self.unsent_bytes:
+            self.session.host.broker.disconnect_slow(self.session)
+        self._give_up("the clients together exceed clients_bytes")
+
+    # ---- running commands ----------------------------------------------------------------
+
+    def _advance(self) -> None:
+        """Start waves until one has to wait, no complete command is left, or the turn is over."""
+        if self._is_advancing:  # A wave has ended within `Driver.run`, and the loop below goes on.
+            return
+        session, is_drained, has_begun = self.session, False, False
+        self._is_advancing, self._work, self.active_at = True, 0, monotonic()
+        try:
+            while not (self._is_running or self.is_closing or self._is_scheduled):
+                if self._is_write_paused and self._waits_for_reader():
+                    break
+                if self._work >= _TURN_WORK and self._is_turn_over():
+                    self._schedule()
+                elif (wave := self._next_wave()).calls:
+                    self._is_running = has_begun = True
+                    if self._receipt_timer is not None:
+                        self._on_receipt()
+                    session.host.totals.commands += len(wave.calls)
+                    self._running, steps = wave.calls, wave.run(session, may_postpone=True)
+                    self._shared.driver.run(steps, session.caller, self._on_replies)
+                elif is_drained := not self._backlog or self._error is not None:
+                    break
+        finally:
+            self._is_advancing = False
+        self._flush()
+        if is_drained and self._error is not None:
+            self._report(self._error)
+        if is_drained and self.has_eof:
+            self.is_closing = True
+        if not self.is_closing:
+            self._count_memory(is_new=has_begun)
+            self._limit_input(is_drained)
+        elif not self._is_running:
+            self._finish()
+
+    def _is_turn_over(self) -> bool:
+        return monotonic() - self.active_at > _TURN_S
+
+    def _waits_for_reader(self) -> bool:
+        return self._is_write_paused and self.unsent_bytes > UNREAD_BYTES_MAX
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._continue)
+
+    def _continue(self) -> None:
+        self._is_scheduled = False
+        self._advance()
+
+    def _next_wave(self) -> Wave:
+        wave, session, parser, backlog = Wave(), self.session, self._parser, self._backlog
+        calls, size = wave.calls, 0
+        while self._waiting:
+            if wave.is_full or len(calls) >= self._wave_commands or not wave.add(self._waiting[0]):
+                return wave
+            del self._waiting[0]
+        is_known = session.is_authenticated
+        max_bytes = session.host.limits.client_bytes if is_known else CONNECTION_BYTES_MAX
+        while not wave.is_full and self._error is None:
+            if size >= WAVE_BYTES or len(calls) >= self._wave_commands:
+                break
+            try:
+                arguments = parser.next_command(max_bytes)
+            except ProtocolError as error:
+                self._error = error.with_traceback(None)
+                break
+            if arguments is not None:
+                size += parser.command_bytes
+                if not wave.add(call := prepare(session, arguments)):
+                    self._waiting.append(call)
+                    break
+            elif not backlog or (self._work >= _TURN_WORK and self._is_turn_over()):
+                break
+            else:
+                parser.feed(piece := bytes(backlog[:_SLICE_BYTES]))
+                del backlog[:_SLICE_BYTES]
+                self._work += len(piece) // _WORK_BYTES
+        self._wave_bytes = size
+        return wave
+
+    def _on_holder(self, caller: Caller) -> None:
+        self.session.become(caller)
+        self._on_replies([])
+
+    def _on_replies(self, replies: list[Reply]) -> None:
+        self._is_running, self._wave_bytes, self._held_bytes = False, 0, 0
+        if not self._ticket.is_released and self.session.is_authenticated:
+            self._ticket.release()
+        calls, self._running = self._running, []
+        if postponed := calls[len(replies) :]:
+            self._waiting[:0] = postponed
+            self.session.host.totals.commands -= len(postponed)
+        is_last = not (self._waiting or self.input_bytes)
+        replies = self._resends.screen(map(_COMMAND_OF, calls), replies, is_last=is_last)
+        parts: list[bytes] = []
+        protocol = self.session.protocol
+        for reply in () if self._has_hung_up else replies:
+            encode(reply, protocol, parts)
+        data = b"".join(parts)
+        size, count = len(data), len(replies)
+        self._out.append(data)
+        self._out_bytes += size
+        self._work += count + size // _WORK_BYTES
+        # The size of a reply is known only afterwards, so the next wave is sized by this one.
+        if size > WAVE_BYTES:
+            self._wave_commands = max(1, count * WAVE_BYTES // size)
+        elif postponed:
+            self._wave_commands = count
+        elif count == self._wave_commands and 2 * size <= WAVE_BYTES:
+            self._wave_commands = min(2 * count, WAVE_COMMANDS_MAX)
+        if self.session.follow_ups:
+            self._follow_up()
+        elif self._out_bytes > _SLICE_BYTES:
+            self._flush()
+        self._advance()
+
+    def _follow_up(self) -> None:
+        """Write the replies, and start or schedule the work that waits for them."""
+        self._flush()
+        session = self.session
+        is_lost = self._has_hung_up or self._is_finished or self._transport.is_closing()
+        if is_lost or not session.follow_ups[-1].awaits_receipt:
+            session.on_replied(is_lost=is_lost)
+        else:
+            delay_ms = min(RECEIPT_MS, session.host.limits.pop_in_doubt_ms / 4)
+            self._receipt_timer = self._loop.call_later(delay_ms / 1_000, self._on_receipt)
+
+    def _on_receipt(self) -> None:
+        """Start the work that waits for a sign that the client has its reply, if there is any."""
+        if self._receipt_timer is not None:
+            self._receipt_timer.cancel()
+            self._receipt_timer = None
+            self.session.on_replied(is_lost=False)
+
+    def _flush(self) -> None:
+        if not self._out:
+            return
+        data, self._out, self._out_bytes = b"".join(self._out), [], 0
+        if not data or self._is_finished or self._transport.is_closing():
+            return
+        self._transport.write(data)
+        if not self._ticket.is_released:
+            self._count_memory(is_new=False)
+        elif self._transport.get_write_buffer_size():
+            self._shared.unread_output.update(self)
+
+    # ---- limits --------------------------------------------------------------------------
+
+    def _count_memory(self, *, is_new: bool) -> None:
+        if self._is_finished:
+            return
+        size = self.input_bytes + self._held_bytes
+        if self._waiting:  # Only the command that was parsed last can be larger than a wave.
+            size += self._parser.command_bytes
+        if (watch := self.session.watch) is not None:
+            size += watch.size
+        if (transaction := self.session.transaction) is not None:
+            size, is_new = size + transaction.size, False
+        if not self._ticket.is_released:
+            if not self._ticket.hold(size + self._wave_bytes + self.unsent_bytes):
+                self.is_closing = self._is_finished = True  # The ticket closes the connection.
+                self._drop_input()
+        elif size or self._counted_bytes:
+            self._counted_bytes = size
+            self._shared.partial_messages.update(self, size, is_new=is_new)
+
+    def _limit_input(self, is_drained: bool) -> None:
+        waiting = len(self._backlog)
+        if not (waiting or self._is_read_paused) or self._is_finished:
+            return
+        limits = self.session.host.limits
+        if waits_for_reader := self._waits_for_reader():
+            most = limits.client_bytes
+        elif not self._ticket.is_released:
+            most = _SLICE_BYTES
+        elif 2 * self._shared.partial_messages.buffered_bytes > limits.clients_bytes:
+            most = 0  # Reading ahead is optional, and must not get a connection evicted.
+        else:
+            most = READ_AHEAD_BYTES
+        should_pause = not is_drained and waiting > most
+        if not (should_pause and waits_for_reader):
+            self._set_timer(None)
+        elif self._timer is None:
+            self._set_timer("it keeps sending commands without reading any reply")
+        self._pause_reading(should_pause)
+
+    def _pause_reading(self, should_pause: bool) -> None:
+        if should_pause != self._is_read_paused and not self._transport.is_closing():
+            self._is_read_paused = should_pause
+            (self._transport.pause_reading if should_pause else self._transport.resume_reading)()
+
+    def _set_timer(self, reason: str | None) -> None:
+        """Abort the connection after STALL_S, and log `reason` if any. None cancels that."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        if reason is not None:
+            self._timer = self._loop.call_later(STALL_S, self._give_up, reason)
+
+    def _give_up(self, reason: str) -> None:
+        if reason:
+            log.warning("redis_client_disconnected from=%s why=%s", self.address, reason)
+        self.abort()
+
+    def _on_unauthenticated_limit(self, reason: str) -> None:
+        if self.session.login is not None and not self._transport.is_closing():
+            self.session.login.note_refusal(reason)
+        self.abort()
+
+    # ---- closing -------------------------------------------------------------------------
+
+    def _report(self, error: ProtocolError) -> None:
+        is_http = isinstance(error, HttpRequest)
+        web_port = self._shared.web_port
+        self.push(http_error(web_port) if is_http else error_line(f"Protocol error: {error}"))
+        self.is_closing = self._has_dropped_input = True
+
+    def _drop_input(self) -> None:
+        self._backlog, self._parser, self._waiting = bytearray(), CommandParser(), []
+        self.session.transaction = self.session.watch = None
+        if self._counted_bytes:
+            self._counted_bytes = 0
+            self._shared.partial_messages.update(self, 0)
+
+    def _finish(self) -> None:
+        """Close the connection in such a way that the client receives all replies.
+
+        Closing a socket whose client is still sending resets it, which discards the replies that
+        are on their way. In that case the node only stops writing, and discards further input.
+        """
+        if self._is_finished:
+            return
+        self._is_finished = True
+        self._on_receipt()
+        may_send_more = self._has_dropped_input or self.input_bytes or self.unsent_bytes
+        self._drop_input()
+        self._set_timer("")
+        if self.has_eof or not may_send_more or self._transport.is_closing():
+            self._transport.close()
+            return
+        self._pause_reading(False)
+        try:
+            self._transport.write_eof()
+        except OSError:  # The client has reset the connection.
+            self._transport.abort()
+
+
+def _address(transport: asyncio.Transport, end: str) -> str:
+    host, port, *_ = cast("tuple[str, int]", transport.get_extra_info(end) or ("", 0))
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,217 @@
+"""Checks and runs one request of the gRPC call `KV.Commands`: a pipeline of data commands.
+
+A request has a session of its own, so it leaves no state behind.
+
+Invariants:
+- If a request is refused as a whole, none of its commands has run, unless it was cancelled.
+- An item that is popped from a list is given back unless its reply is written to the stream.
+- Every command of an accepted request gets a reply. An error other than UNCERTAIN means that the
+  command has changed nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvnode.core.messages import ErrorCode
+from kvnode.redis.commands import pubsub, scans, transactions
+from kvnode.redis.execution.dispatch import Call, waves_of
+from kvnode.redis.execution.table import COMMANDS, NO_KEYS, READS, SUBCOMMANDS, Command
+from kvnode.redis.procedures.steps import Steps, wait
+from kvnode.redis.protocol.parser import ARGUMENT_COST
+from kvnode.redis.protocol.replies import CommandError, NullArray, Reply, shown
+from kvnode.redis.server.reply_trees import DEPTH_MAX, TooDeep, fill
+from kvnode.redis.state.session import NoConnection, Session
+from kvnode.runtime.clients.validation import InvalidOperation
+from kvproto import kv_pb2
+from kvproto.commands import COMMANDS_MAX, REPLIES_BYTES_MAX
+
+_SMALL_REPLY_BYTES = 256
+"""A reply of up to this size is sent even if the memory for replies is used up."""
+_STATEFUL: Final = (pubsub.__name__, transactions.__name__)
+
+
+def is_data_command(command: Command) -> bool:
+    """Return whether a command works on keys, and needs no state of a connection."""
+    module = command.handler.__module__
+    return module == scans.__name__ or (command.keys != NO_KEYS and module not in _STATEFUL)
+
+
+def size_of(message: kv_pb2.CommandsRequest, encoded_bytes: int) -> int:
+    """Return the memory that a request holds while it runs, or raise InvalidOperation."""
+    if (count := len(message.commands)) > COMMANDS_MAX:
+        text = f"a request must have at most {COMMANDS_MAX:,} commands, got {count:,}"
+        raise InvalidOperation(text)
+    return encoded_bytes + ARGUMENT_COST * sum(len(each.arguments) for each in message.commands)
+
+
+def commands_of(message: kv_pb2.CommandsRequest) -> list[list[bytes]]:
+    """Return a request's commands. Raise InvalidOperation if one is not a data command."""
+    commands = [each.arguments[:] for each in message.commands]
+    for place, arguments in enumerate(commands):
+        if not arguments:
+            raise InvalidOperation("a command must have a name")
+        name = arguments[0].upper()
+        command = COMMANDS.get(name)
+        if len(arguments) > 1 and name in SUBCOMMANDS:
+            command = SUBCOMMANDS[name].get(arguments[1].upper())
+        # Dispatch explains why an unknown command is not served.
+        if command is not None and not is_data_command(command):
+            raise InvalidOperation(
+                f"{command.name} is not a data command, so it needs a Redis connection"
+            )
+        # An item that an earlier command has popped would be offered again during a long wait.
+        if command is not None and place and _may_block(command, arguments):
+            raise InvalidOperation(f"{command.name} blocks, so it must be the first of its request")
+    return commands
+
+
+class RunningRequest(NoConnection):
+    """A request that has been accepted. It is the `Client` of its session.
+
+    Args:
+        wire_id: The id that the caller has given it.
+        address: The caller's network address.
+        on_hold: Counts the memory that a command of this request holds.
+        reserve: Takes memory for a reply, and returns whether there was enough.
+    """
+
+    session: Session
+    reports_replies = True
+
+    def __init__(
+        self,
+        wire_id: int,
+        address: str,
+        *,
+        on_hold: Callable[[int], None],
+        reserve: Callable[[int], bool],
+    ) -> None:
+        self.address = address
+        self.response = kv_pb2.CommandsResponse(id=wire_id)
+        self.reserved_bytes = 0
+        """The memory that `reserve` has granted for the replies."""
+        self.is_abandoned = False
+        """Whether the caller has cancelled the request, or has disconnected."""
+        self._has_lost_reply = False
+        self._on_hold, self._reserve = on_hold, reserve
+        self._held_bytes = 0
+        self._why_sent_away = ""
+
+    def hold(self, size: int) -> None:
+        """Count `size` bytes towards the limits on memory, until the running command ends."""
+        change, self._held_bytes = size - self._held_bytes, size
+        if change:
+            self._on_hold(change)
+
+    def close(self) -> None:
+        """Begin no further command, and end the one that is blocked."""
+        self.is_closing = True
+        self.session.interrupt()
+
+    def abandon(self) -> None:
+        """End the request as soon as possible, because nobody waits for its replies."""
+        self.is_abandoned = True
+        self.close()
+
+    def send_away(self, why: str) -> None:
+        """End the request as soon as possible, so that its caller tries another node."""
+        self._why_sent_away = why
+        self.close()
+
+    def run(self, commands: list[list[bytes]]) -> Steps[None]:
+        """Run the commands, and complete `response`."""
+        session, replies = self.session, self.response.replies
+        host, name = session.host, session.keyspace
+        if commands and host.node.topology.keyspace(name) is None:  # noqa: SIM102
+            if not (yield from wait(host.keyspaces.exists(name))):
+                text = f"unknown keyspace {shown(name.encode())!r}"
+                self._refuse(kv_pb2.UNKNOWN_KEYSPACE, kv_pb2.NOT_APPLIED, text)
+                return
+        for wave in waves_of(session, commands):
+            if self.is_closing:
+                break
+            earlier = len(session.follow_ups)
+            host.totals.commands += len(wave.calls)
+            results = yield from wave.run(session)
+            self.hold(0)
+            for call, reply in zip(wave.calls, results, strict=True):
+                self._add(call, reply)
+            if self._has_lost_reply:
+                self._give_back(after=earlier)
+        if self.is_abandoned:
+            self._refuse(kv_pb2.UNCERTAIN, kv_pb2.UNCERTAIN_OUTCOME, "the request was cancelled")
+            return
+        while len(replies) < len(commands):
+            fill(replies.add(), self._not_run())
+
+    def _refuse(
+        self, code: kv_pb2.ErrorCode.ValueType, outcome: kv_pb2.Outcome.ValueType, text: str
+    ) -> None:
+        failure = kv_pb2.Failure(code=code, outcome=outcome, message=text)
+        self.response = kv_pb2.CommandsResponse(id=self.response.id, failure=failure)
+
+    def _give_back(self, *, after: int) -> None:
+        """Undo the pops of the latest wave, whose reply has been replaced by an error."""
+        follow_ups, self._has_lost_reply = self.session.follow_ups, False
+        delivered = follow_ups[:after]
+        del follow_ups[:after]
+        self.session.on_replied(is_lost=True)
+        follow_ups += delivered
+
+    def _not_run(self) -> CommandError:
+        if self._why_sent_away:
+            return CommandError(self._why_sent_away, "TRYAGAIN", ErrorCode.UNAVAILABLE)
+        text = "the request timed out before this command began"
+        return CommandError(text, "TRYAGAIN", ErrorCode.TIMEOUT)
+
+    def _add(self, call: Call, reply: Reply) -> None:
+        if self._why_sent_away and _has_waited_in_vain(call, reply):
+            reply = self._not_run()  # A null would mean that the command's timeout has passed.
+        # An own message for each reply, because a message never frees the memory of a field.
+        node = kv_pb2.CommandReply()
+        error: CommandError | None
+        try:
+            fill(node, reply)
+        except TooDeep:
+            error = self._lost(call, f"a reply must be nested at most {DEPTH_MAX} levels deep")
+        except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
+            self.session.host.on_bug(call.command.name if call.command else "", bug)
+            error = self._lost(call, "the node could not encode the reply; see its log")
+        else:
+            error = self._count(call, node.ByteSize())
+        if error is None:
+            self.response.replies.append(node)
+        else:
+            fill(self.response.replies.add(), error)
+
+    def _count(self, call: Call, size: int) -> CommandError | None:
+        """Take memory for a reply. Return the error that replaces it if there is too little."""
+        if size <= _SMALL_REPLY_BYTES:
+            return None
+        if self.reserved_bytes + size > REPLIES_BYTES_MAX:
+            text = f"the replies to one request must be at most {REPLIES_BYTES_MAX:,} bytes"
+            return self._lost(call, text)
+        if not self._reserve(size):
+            return self._lost(call, "node overloaded: unread replies fill its memory", "TRYAGAIN")
+        self.reserved_bytes += size
+        return None
+
+    def _lost(self, call: Call, why: str, code: str = "ERR") -> CommandError:
+        if call.command is None or call.command.roles == READS or not call.keys:
+            return CommandError(why, code)
+        self._has_lost_reply = True
+        return CommandError(f"the command ran, but {why}", "UNCERTAIN")
+
+
+def _has_waited_in_vain(call: Call, reply: Reply) -> bool:
+    """Return whether a blocking command has ended without a result."""
+    may_block = call.command is not None and _may_block(call.command, call.arguments)
+    return may_block and (reply is None or isinstance(reply, NullArray))
+
+
+def _may_block(command: Command, arguments: list[bytes]) -> bool:
+    if command.name == "XREAD":
+        return b"BLOCK" in (each.upper() for each in arguments[1:4:2])
+    return command.name.startswith(("BL", "BR", "BZ"))

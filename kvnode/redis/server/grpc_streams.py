@@ -1,0 +1,297 @@
+"""The gRPC call `KV.Commands`: a stream on which a client runs several requests concurrently.
+
+Invariants:
+- Every request is answered once, or else its stream ends.
+- A request that cannot be parsed ends the stream. Any other fault fails only that request.
+- When a stream ends, its blocking commands end, and none of its commands begins.
+- The requests and replies that a node holds are limited in number and in size.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+from kvnode.core.constants import OVERLOADED_RETRY_MS
+from kvnode.core.messages import ErrorCode
+from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.redis.procedures.driver import Driver
+from kvnode.redis.server.grpc_requests import RunningRequest, commands_of, size_of
+from kvnode.redis.state.logins import Callers, Login
+from kvnode.redis.state.session import Host, Session
+from kvnode.runtime.access.gate import CallerConnection
+from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.requests import Caller
+from kvnode.runtime.clients.unary import parse
+from kvnode.runtime.clients.validation import InvalidOperation
+from kvnode.runtime.duplex import converse
+from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
+from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
+from kvproto import kv_pb2
+from kvproto.status import Code, StreamEnded
+
+UNSENT_RESPONSES_MAX = 1_024
+"""No further request of a stream is read while this many of its responses wait to be sent."""
+_POLL_S = 0.25
+_LEAVE_S = 1.0
+"""How long a stream stays open after its client was asked to leave and has all its responses."""
+_SENT_AWAY = "this node cannot serve clients now"
+
+
+class CommandStreams:
+    """Serves the `Commands` streams of one node.
+
+    Args:
+        host: The parts of the node that commands use.
+        driver: Runs the commands.
+        held: Limits the memory that running commands hold.
+        check_pause: Calls `send_away` if the process has just been suspended.
+    """
+
+    def __init__(
+        self, host: Host, driver: Driver, held: PartialMessages, check_pause: Callable[[], None]
+    ) -> None:
+        self.host, self.driver, self.held, self.check_pause = host, driver, held, check_pause
+        self.requests = MemoryBudget(host.limits.clients_bytes)
+        self.replies = MemoryBudget(host.limits.clients_bytes)
+        self.running = 0
+        """The number of requests that have been accepted and have not ended."""
+        self._callers = None if host.gate is None else Callers(host.gate)
+        self._open: dict[_CommandStream, None] = {}
+        self._numbers = count(1)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all responses have been sent."""
+        return not any(stream.is_busy for stream in self._open)
+
+    async def serve(self, calls: Stream) -> None:
+        """Serve one stream until it ends.
+
+        Raises:
+            StreamEnded: The node has too many streams, or a request could not be parsed.
+        """
+        if len(self._open) >= (most := self.host.limits.client_streams):
+            raise StreamEnded(Code.RESOURCE_EXHAUSTED, f"this node serves at most {most:,} streams")
+        principal, login = CALLER.get(), None
+        if self.host.gate is not None and self._callers is not None:
+            # Dispatch checks the rights of a session only if it has a login.
+            connection = CallerConnection(None, principal.address, principal.hang_up)
+            login = Login(self.host.gate, connection, self._callers)
+        stream = _CommandStream(self, Caller(principal, ("commands", next(self._numbers))), login)
+        self._open[stream] = None
+        try:
+            await stream.serve(calls)
+        finally:
+            del self._open[stream]
+
+    def send_away(self) -> None:
+        """Make all clients move to other nodes, once their running commands have ended."""
+        for stream in self._open:
+            stream.send_away(self.host.why_closed() or _SENT_AWAY)
+
+
+class _CommandStream:
+    """The stream of one client."""
+
+    def __init__(self, shared: CommandStreams, caller: Caller, login: Login | None) -> None:
+        self._shared, self._host, self._caller, self._login = shared, shared.host, caller, login
+        self._loop = asyncio.get_running_loop()
+        self._running: dict[int, RunningRequest] = {}
+        self._unsent: deque[kv_pb2.CommandsResponse | RunningRequest] = deque()
+        self._has_unsent, self._has_written = asyncio.Event(), asyncio.Event()
+        self._request_bytes = self._reply_bytes = self._held_bytes = 0
+        self._why_sent_away = ""
+        self._is_ended = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request has not been answered yet."""
+        return bool(self._running or self._unsent)
+
+    async def serve(self, calls: Stream) -> None:
+        try:
+            await converse(
+                reader=self._read(calls), writer=self._write(calls), stop_writer=self.evict
+            )
+        except InvalidOperation as exc:
+            raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
+        finally:
+            self.evict()
+            while self._unsent:
+                self._release(self._unsent.popleft(), is_sent=False)
+
+    def evict(self) -> None:
+        """End the stream after the current write, even if it has unanswered requests."""
+        self._is_ended = True
+        self._has_unsent.set()
+        for request in list(self._running.values()):
+            request.abandon()
+
+    def send_away(self, why: str) -> None:
+        """Refuse further requests, end those that wait, and ask the client to close the stream."""
+        if self._why_sent_away:
+            return
+        self._why_sent_away = why
+        self._send(kv_pb2.CommandsResponse(closing=True))
+        for request in list(self._running.values()):
+            request.send_away(why)
+
+    # ---- requests ------------------------------------------------------------------------
+
+    async def _read(self, calls: Stream) -> None:
+        while await calls.read_each(self._on_request):
+            while len(self._unsent) >= UNSENT_RESPONSES_MAX:
+                self._has_written.clear()
+                await self._has_written.wait()
+        # A client that has closed its side still receives its outstanding responses.
+        while self.is_busy:
+            self._has_written.clear()
+            try:
+                await asyncio.wait_for(self._has_written.wait(), _POLL_S)
+            except TimeoutError:
+                await calls.read()  # This raises StreamEnded if the client has disconnected.
+
+    def _on_request(self, data: bytes) -> bool:
+        """Start or refuse a request, and return whether reading must pause."""
+        self._shared.check_pause()
+        message = parse(kv_pb2.CommandsRequest, data)
+        if message.cancel:
+            if (running := self._running.get(message.id)) is not None:
+                running.abandon()
+        elif not self._is_ended:
+            try:
+                size = size_of(message, len(data))
+                self._admit(message, size)
+                commands = commands_of(message)
+            except InvalidOperation as exc:
+                self._send(_refusal(message.id, exc))
+            else:
+                self._start(message, commands, size)
+        return len(self._unsent) >= UNSENT_RESPONSES_MAX
+
+    def _admit(self, message: kv_pb2.CommandsRequest, size: int) -> None:
+        """Raise InvalidOperation if the node must not run a request now."""
+        limits = self._host.limits
+        if message.cluster_id not in (b"", self._host.node.topology.cluster_id):
+            raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
+        if why := self._host.why_closed() or self._why_sent_away:
+            raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
+        if message.id in self._running:
+            raise InvalidOperation(f"a request with the id {message.id} is still running")
+        if size > (most := min(limits.client_bytes, limits.clients_bytes // 2)):
+            raise InvalidOperation(f"a request must be at most {most:,} bytes, got {size:,}")
+        # One stream can take half of what is free, so it cannot lock the other clients out.
+        free = limits.redis_connections - self._shared.running
+        if len(self._running) >= min(free, limits.operations_per_client):
+            text = f"this node runs {self._shared.running:,} requests, and has no capacity for more"
+            raise InvalidOperation(text, ErrorCode.OVERLOADED)
+        has_room = self._shared.requests.has_room(size, held=self._request_bytes)
+        if not has_room or self._request_bytes + size > limits.client_bytes:
+            text = "node overloaded: the requests in flight fill its memory"
+            raise InvalidOperation(text, ErrorCode.OVERLOADED)
+
+    def _start(
+        self, message: kv_pb2.CommandsRequest, commands: list[list[bytes]], size: int
+    ) -> None:
+        request = self._running[message.id] = RunningRequest(
+            message.id, self._caller.principal.address, on_hold=self._hold, reserve=self._reserve
+        )
+        request.session = Session(
+            id=0,
+            host=self._host,
+            client=request,
+            caller=self._caller,
+            is_authenticated=True,
+            login=self._login,
+            keyspace=message.keyspace or DEFAULT_KEYSPACE,
+            protocol=3,
+        )
+        self._shared.running += 1
+        self._shared.requests.take(size)
+        self._request_bytes += size
+        timer = None
+        if message.timeout_ms:
+            timer = self._loop.call_later(message.timeout_ms / 1_000, request.close)
+        on_done = partial(self._on_done, request, size, timer)
+        self._shared.driver.run(request.run(commands), self._caller, on_done)
+
+    def _on_done(
+        self, request: RunningRequest, size: int, timer: asyncio.TimerHandle | None, _: None
+    ) -> None:
+        if timer is not None:
+            timer.cancel()
+        del self._running[request.response.id]
+        self._shared.running -= 1
+        self._shared.requests.give_back(size)
+        self._request_bytes -= size
+        self._send(request)
+
+    def _hold(self, change: int) -> None:
+        self._held_bytes += change
+        self._shared.held.update(self, 0 if self._is_ended else self._held_bytes)
+
+    def _reserve(self, size: int) -> bool:
+        # A stream can always hold one reply, so that every client makes progress.
+        if self._reply_bytes and not self._shared.replies.has_room(size, held=self._reply_bytes):
+            return False
+        self._shared.replies.take(size)
+        self._reply_bytes += size
+        return True
+
+    # ---- responses -----------------------------------------------------------------------
+
+    def _send(self, item: kv_pb2.CommandsResponse | RunningRequest) -> None:
+        if self._is_ended:
+            self._release(item, is_sent=False)
+        else:
+            self._unsent.append(item)
+            self._has_unsent.set()
+
+    async def _write(self, calls: Stream) -> None:
+        while not self._is_ended:
+            if items := list(self._unsent):
+                await _write_all(calls, items)
+                for _ in items:
+                    self._release(self._unsent.popleft(), is_sent=True)
+                self._has_written.set()
+                continue
+            self._has_unsent.clear()
+            if self._why_sent_away and not self._running:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._has_unsent.wait(), _LEAVE_S)
+                    continue
+                return
+            await self._has_unsent.wait()
+
+    def _release(self, item: kv_pb2.CommandsResponse | RunningRequest, *, is_sent: bool) -> None:
+        if isinstance(item, RunningRequest):
+            self._shared.replies.give_back(item.reserved_bytes)
+            self._reply_bytes -= item.reserved_bytes
+            item.session.on_replied(is_lost=item.is_abandoned or not is_sent)
+
+
+async def _write_all(calls: Stream, items: list[kv_pb2.CommandsResponse | RunningRequest]) -> None:
+    responses = (each.response if isinstance(each, RunningRequest) else each for each in items)
+    try:
+        await calls.write(*(each.SerializeToString() for each in responses))
+    except BaseException:
+        # The replies may have arrived, so their items stay claimed and `pop_in_doubt` applies.
+        for each in items:
+            if isinstance(each, RunningRequest) and not each.is_abandoned:
+                each.session.follow_ups.clear()
+        raise
+
+
+def _refusal(wire_id: int, why: InvalidOperation) -> kv_pb2.CommandsResponse:
+    failure = kv_pb2.Failure(
+        code=int(why.code),  # type: ignore[arg-type]
+        outcome=kv_pb2.NOT_APPLIED,
+        message=str(why),
+        retry_after_ms=OVERLOADED_RETRY_MS if why.code is ErrorCode.OVERLOADED else 0,
+    )
+    return kv_pb2.CommandsResponse(id=wire_id, failure=failure)

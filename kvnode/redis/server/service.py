@@ -1,0 +1,252 @@
+"""The Redis front end of a node. It owns the connections that the listener hands over."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from time import monotonic
+
+import kvnode.redis.commands.catalog  # noqa: F401 (fills the command table)
+from kvnode.core.node import Node
+from kvnode.core.settings import Limits
+from kvnode.redis.cluster.discovery import Discovery
+from kvnode.redis.cluster.keyspaces import KeyspaceChanges
+from kvnode.redis.commands.subscriber_counts import renew_cluster_clients
+from kvnode.redis.monitoring.spans import BeginTrace
+from kvnode.redis.procedures.driver import THIS_NODE, Driver
+from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.server.connection import RedisConnection, Shared
+from kvnode.redis.server.grpc_streams import CommandStreams
+from kvnode.redis.server.metrics import new_stats
+from kvnode.redis.state.logins import EVERYBODY, NOBODY, Callers, Login
+from kvnode.redis.state.session import Host, Session
+from kvnode.redis.typed.homes import serve
+from kvnode.redis.typed.sweeper import Sweeper
+from kvnode.runtime.access.gate import CallerConnection, Gate
+from kvnode.runtime.access.unauthenticated import Ticket
+from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.latencies import Latencies
+from kvnode.runtime.clock import wall_ms
+from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
+from kvnode.runtime.rejections import TOO_MANY_CLIENTS, error_line
+from kvnode.runtime.sockets import host_of, keep_alive
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.25
+_REPORT_S = 60.0
+_DRAIN_POLL_S = 0.005
+
+
+class RedisService:
+    """Serves the Redis protocol on one node.
+
+    Args:
+        node: The node's core.
+        executor: Runs the commands' reads and writes.
+        limits: The node's limits.
+        why_closed: Returns why the node rejects all requests, or "" if it accepts them.
+        gate: Authenticates users. None admits everyone.
+        keyspaces: Creates and flushes keyspaces.
+        partial_messages: Limits the unfinished input of all the node's clients together.
+        check_pause: Calls `end_connections` if the process has just been suspended.
+        web_port: The node's HTTP port, for the error that an HTTP request gets.
+        latencies: The node's latency histograms, in which the commands count.
+        begin_trace: Starts the span of a command, if spans are exported.
+        on_alarm: Reports a fault that needs an operator's attention.
+        fail: Stops the node because of a bug.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        executor: Executor,
+        limits: Limits,
+        *,
+        why_closed: Callable[[], str] = lambda: "",
+        gate: Gate | None,
+        keyspaces: KeyspaceChanges,
+        partial_messages: PartialMessages | None = None,
+        check_pause: Callable[[], None] = lambda: None,
+        web_port: int = 0,
+        latencies: Latencies | None = None,
+        begin_trace: BeginTrace | None = None,
+        on_alarm: Callable[[str], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self._on_alarm = on_alarm
+        self._driver = Driver(executor, fail, limits.clients_bytes)
+        self._ids = count(1)
+        self._why_shut, self._is_draining = why_closed, False
+        self._callers = None if gate is None else Callers(gate)
+        self._checked_epoch = -1
+        self._reported_holds, self._next_report_at = 0, 0.0
+        self._shared = Shared(
+            self._driver,
+            partial_messages or PartialMessages(limits.clients_bytes),
+            UnreadOutput(limits.clients_bytes),
+            check_pause,
+            web_port,
+        )
+        self.host = Host(
+            node=node,
+            discovery=Discovery(node, self._why_closed),
+            limits=limits,
+            gate=gate,
+            keyspaces=keyspaces,
+            wall_ms=wall_ms,
+            clock=executor.clock,
+            why_closed=self._why_closed,
+            spawn=self._spawn,
+            on_bug=self._on_bug,
+            stats=new_stats(latencies or Latencies()),
+            begin_trace=begin_trace,
+        )
+        self.sweeper = Sweeper(self.host)
+        self.grpc = CommandStreams(
+            self.host, self._driver, self._shared.partial_messages, check_pause
+        )
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no command is running, and no published message waits to be sent."""
+        return not self._driver.running and self.host.relay.is_idle and self.grpc.is_idle
+
+    def accept(
+        self,
+        transport: asyncio.Transport,
+        first: bytes,
+        ticket: Ticket,
+        on_closed: Callable[[], None],
+    ) -> None:
+        """Take over a connection. `first` holds the bytes that were already read from it."""
+        if rejection := self._rejection():
+            self.host.totals.rejected_connections += 1
+        else:
+            self.host.totals.connections += 1
+        connection = RedisConnection(
+            transport,
+            partial(self._open_session, transport),
+            self._shared,
+            ticket,
+            partial(self._close_session, on_closed),
+        )
+        if rejection:
+            connection.reject(rejection)
+        else:
+            keep_alive(transport)
+            connection.start(first)
+
+    def check(self) -> None:
+        """Close the connections that would otherwise get errors for as long as they stay open."""
+        if self._why_closed():
+            self.end_connections()
+        elif self._callers is not None and self._checked_epoch != self.host.node.topology.epoch:
+            self._checked_epoch = self.host.node.topology.epoch
+            for session in list(self.host.sessions.values()):
+                if session.is_authenticated and not session.caller.principal.is_known:
+                    session.client.close()
+
+    def end_connections(self) -> None:
+        """Close each connection after its running commands, so that its client moves on."""
+        self.grpc.send_away()
+        for session in list(self.host.sessions.values()):
+            session.client.close()
+        self.host.waiters.interrupt_all()
+
+    async def drain(self, timeout_s: float) -> None:
+        """Take no further work, and wait for the running commands, at most for `timeout_s`."""
+        self._is_draining = True
+        self.end_connections()
+        ends_at = monotonic() + timeout_s
+        while self._driver.running and monotonic() < ends_at:  # noqa: ASYNC110
+            await asyncio.sleep(_DRAIN_POLL_S)
+
+    def on_call(self, request: bytes, respond: Callable[[bytes], None]) -> None:
+        """Run a procedure for another node."""
+        serve(self.host, request, respond)
+
+    def on_notice(self, node: int, notice: bytes) -> None:
+        """Handle another node's notice about blocked commands."""
+        self.host.waiters.on_notice(self.host, node, notice)
+
+    async def watch(self) -> None:
+        """Send clients away whenever this node can no longer serve them, and start sweeps."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            self.check()
+            self.host.discovery.announce_switches(self.host.broker.publish_locally)
+            self.host.discovery.check(self.end_connections)
+            self.sweeper.poll()
+            renew_cluster_clients(self.host)
+            self._report_missing_majority()
+
+    def close(self) -> None:
+        """Abandon the commands that are still running, because the node stops."""
+        self._driver.close()
+        self.host.workers.close()
+
+    def _report_missing_majority(self) -> None:
+        count = self.host.node.latches.without_majority - self._reported_holds
+        if count and monotonic() >= self._next_report_at:
+            self._reported_holds += count
+            self._next_report_at = monotonic() + _REPORT_S
+            log.warning(
+                "redis_commands_not_isolated count=%d why=this node reached no majority of their "
+                "keys' replicas",
+                count,
+            )
+
+    def _why_closed(self) -> str:
+        return "this node is stopping" if self._is_draining else self._why_shut()
+
+    def _rejection(self) -> bytes:
+        """Return the error for a new connection, or b"" if it is served."""
+        if why := self._why_closed():
+            # Clients treat this code as a failed connection, and try again or elsewhere.
+            return error_line(why, "LOADING")
+        sessions, most = self.host.sessions.values(), self.host.limits.redis_connections
+        # Callers without credentials have a limit of their own, and cannot lock users out.
+        is_full = len(sessions) >= most and sum(each.is_authenticated for each in sessions) >= most
+        return TOO_MANY_CLIENTS if is_full else b""
+
+    def _open_session(self, transport: asyncio.Transport, connection: RedisConnection) -> Session:
+        gate, login = self.host.gate, None
+        if gate is not None and self._callers is not None:
+            certificate = transport.get_extra_info("peercert")
+            caller = CallerConnection(certificate, host_of(transport), connection.close)
+            login = Login(gate, caller, self._callers)
+        session = Session(
+            id=next(self._ids),
+            host=self.host,
+            client=connection,
+            caller=EVERYBODY if login is None else NOBODY,
+            is_authenticated=login is None,
+            login=login,
+        )
+        self.host.sessions[session.id] = session
+        return session
+
+    def _close_session(self, on_closed: Callable[[], None], connection: RedisConnection) -> None:
+        del self.host.sessions[connection.session.id]
+        self.host.broker.unsubscribe_all(connection.session)
+        on_closed()
+
+    def _spawn(self, steps: Steps[None]) -> None:
+        self._driver.run(self._guarded(steps), THIS_NODE, lambda _: None)
+
+    def _guarded(self, steps: Steps[None]) -> Steps[None]:
+        try:
+            yield from steps
+        except CommandError as error:
+            log.debug("redis_background_work_failed why=%s", error)
+        except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
+            self._on_bug("in the background", bug)
+
+    def _on_bug(self, name: str, bug: Exception) -> None:
+        log.error("redis_command_failed command=%s", name, exc_info=bug)
+        self._on_alarm(f"the Redis command {name} failed because of a bug: please report it")

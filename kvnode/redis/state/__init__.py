@@ -1,0 +1,1 @@
+"""What a connection and a node remember between commands."""

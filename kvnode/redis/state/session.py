@@ -1,0 +1,307 @@
+"""The state that Redis commands work with: that of their connection, and that of the node."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from time import monotonic
+from typing import NamedTuple, Protocol
+
+from kvnode.core.latches.requester import Hold
+from kvnode.core.node import Node
+from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.settings import Limits
+from kvnode.core.users.rights import User
+from kvnode.core.versions.hlc import HybridClock
+from kvnode.redis.cluster.broker import Broker, Output
+from kvnode.redis.cluster.discovery import Discovery
+from kvnode.redis.cluster.keyspaces import KeyspaceChanges
+from kvnode.redis.cluster.neighbours import LinkedNeighbours, Neighbours
+from kvnode.redis.cluster.relay import Relay
+from kvnode.redis.lua.cache import ScriptCache
+from kvnode.redis.lua.workers import Workers
+from kvnode.redis.monitoring.slow_log import SlowLog
+from kvnode.redis.monitoring.spans import BeginTrace
+from kvnode.redis.monitoring.stats import CommandStats
+from kvnode.redis.procedures.driver import THIS_NODE
+from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.protocol.reply_memory import ReplyMemory
+from kvnode.redis.state.key_queues import KeyQueues
+from kvnode.redis.state.list_memory import ListMemories
+from kvnode.redis.state.logins import NOBODY, Login
+from kvnode.redis.state.waiters import Waiter, Waiters
+from kvnode.redis.state.watch import Watch
+from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.clients.requests import Caller
+
+
+@dataclass(slots=True)
+class Totals:
+    """What a node's Redis front end has counted since it started."""
+
+    connections: int = 0
+    rejected_connections: int = 0
+    commands: int = 0
+    summary_hits: int = 0
+    summary_misses: int = 0
+    skipped_latches: int = 0
+
+
+@dataclass(slots=True)
+class Load:
+    """A number of running requests, and their total size in bytes."""
+
+    count: int = 0
+    size: int = 0
+
+
+@dataclass(slots=True)
+class ClusterClients:
+    """When each origin of cluster clients was seen (kvnode.redis.commands.subscriber_counts)."""
+
+    seen_at: dict[bytes, float] = field(default_factory=dict)
+    renew_at: float = 0.0
+
+
+@dataclass(slots=True)
+class KeyEstimates:
+    """The lines of INFO's keyspace section, by keyspace and generation."""
+
+    lines: dict[tuple[str, int], str] = field(default_factory=dict)
+    is_refreshing: bool = False
+    refresh_at: float = 0.0
+
+
+@dataclass(slots=True, kw_only=True)
+class Host:
+    """The parts of a node that its Redis commands use, apart from reads and writes."""
+
+    node: Node
+    discovery: Discovery
+    limits: Limits
+    gate: Gate | None
+    """Authenticates users. It is None in a cluster without certificates."""
+    keyspaces: KeyspaceChanges
+    wall_ms: Callable[[], int]
+    clock: HybridClock
+    """Issues the timestamps of members."""
+    why_closed: Callable[[], str]
+    """Returns why the node rejects all requests, or "" if it accepts them."""
+    spawn: Callable[[Steps[None]], None]
+    """Runs a generator in the background, with all permissions."""
+    random: Random = field(default_factory=Random)
+    on_bug: Callable[[str, Exception], None]
+    """Reports an unexpected exception in the command with this name."""
+    key_queues: KeyQueues = field(default_factory=KeyQueues)
+    """Orders the procedures of the lists and streams whose home this node is."""
+    scripts: ScriptCache = field(default_factory=ScriptCache)
+    workers: Workers = field(default_factory=Workers)
+    """The processes in which scripts run."""
+    lists: ListMemories = field(default_factory=ListMemories)
+    """What this node remembers about the lists whose home it is."""
+    index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
+    """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
+    large_bytes: int = 0
+    """The total size of the large values and replies that commands are reading or building."""
+    stats: CommandStats
+    begin_trace: BeginTrace | None = None
+    """Starts the span of a command. It is None unless spans are exported."""
+    started_at: float = field(default_factory=monotonic)
+    run_id: str = field(default_factory=lambda: secrets.token_hex(20))
+    """Identifies this run of the node's process."""
+    cluster_clients: ClusterClients = field(default_factory=ClusterClients)
+    key_estimates: KeyEstimates = field(default_factory=KeyEstimates)
+    slow_log: SlowLog = field(default_factory=SlowLog)
+    totals: Totals = field(default_factory=Totals)
+    sessions: dict[int, Session] = field(default_factory=dict)
+    """The sessions of all open connections, by id."""
+    relay: Relay = field(default_factory=Relay)
+    """Publishes messages to the whole cluster."""
+    neighbours: Neighbours = field(default_factory=LinkedNeighbours)
+    """Reaches the other nodes. The node sets it once it has links."""
+    served_calls: Load = field(default_factory=Load)
+    """The procedures that this node is running for other nodes."""
+    waiters: Waiters = field(default_factory=Waiters)
+    """The commands that are blocked."""
+
+    @property
+    def broker(self) -> Broker:
+        """The subscriptions on this node."""
+        return self.relay.broker
+
+
+class Client(Output, Protocol):
+    """The connection of a session."""
+
+    is_closing: bool
+    has_eof: bool
+    """Whether the client has stopped sending. It may or may not still read."""
+    reports_replies: bool
+    """Whether it calls `Session.on_replied` after each wave of commands."""
+    address: str
+    local_address: str
+    opened_at: float
+    active_at: float
+    """When the connection last received input or ran a command, by the monotonic clock."""
+
+    @property
+    def input_bytes(self) -> int:
+        """The memory held by input that has not become a command yet."""
+
+    def hold(self, size: int) -> None:
+        """Count `size` bytes towards the limits on memory, until the running command ends."""
+
+    def close(self) -> None:
+        """Close the connection once the commands that are running have been answered."""
+
+    def hang_up(self) -> None:
+        """Close the connection once the running command has ended, without sending its reply."""
+
+
+class NoConnection:
+    """The `Client` of a session that has no connection, such as that of a background job."""
+
+    is_closing = has_eof = reports_replies = False
+    address = local_address = ""
+    opened_at = active_at = 0.0
+    input_bytes = unsent_bytes = 0
+
+    def hold(self, size: int) -> None:
+        """Do nothing, because the limits on connections do not apply."""
+
+    def push(self, data: bytes) -> None:
+        """Drop a message, because nobody could read it."""
+
+    def close(self) -> None:
+        """Note that no further command should begin."""
+        self.is_closing = True
+
+    abort = hang_up = close
+
+
+class FollowUp(NamedTuple):
+    """The arguments of `Session.after_reply`."""
+
+    steps: Steps[None]
+    if_lost: Steps[None] | None
+    awaits_receipt: bool
+    """Whether the command is a blocking one, whose client should first show that it has the reply.
+    """
+
+
+@dataclass(slots=True)
+class Transaction:
+    """The commands that a connection has queued since MULTI."""
+
+    keyspace: str
+    """The keyspace that will be selected after these commands."""
+    commands: list[list[bytes]] = field(default_factory=list)
+    size: int = 0
+    """The memory that the commands hold, in bytes."""
+    keys: set[bytes] = field(default_factory=set)
+    may_write: bool = False
+    has_error: bool = False
+    """Whether a command was refused, so that EXEC must run none."""
+
+
+@dataclass(slots=True)
+class HeldLatches:
+    """The latches of a session's outermost wave (kvnode.redis.values.latching)."""
+
+    holds: list[Hold] = field(default_factory=list)
+    names: set[int] = field(default_factory=set)
+    is_alone: bool = False
+    """Whether the wave has only one command."""
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class Session:
+    """The state of one Redis connection."""
+
+    id: int
+    host: Host
+    client: Client
+    caller: Caller
+    """Connections that share this object also share batches of requests."""
+    is_authenticated: bool
+    login: Login | None = None
+    """Authenticates the connection. It is None in a cluster without certificates."""
+    name: str = ""
+    library: str = ""
+    library_version: str = ""
+    last_command: str = ""
+    keyspace: str = DEFAULT_KEYSPACE
+    protocol: int = 2
+    """The RESP version of the replies."""
+    transaction: Transaction | None = None
+    watch: Watch | None = None
+    locks: object = None
+    """The `Locks` of the watched transaction that is running, if it has any."""
+    latches: HeldLatches = field(default_factory=HeldLatches)
+    """Copies of the session, such as a script's, share this object."""
+    reply_memory: ReplyMemory | None = None
+    """Counts the replies of the innermost wave that is running."""
+    is_subscribed: bool = False
+    """Whether the connection has any subscription. The broker sets it."""
+    may_block: bool = True
+    """Whether commands such as BLPOP wait. They do not inside a transaction or a script."""
+    waiter: Waiter | None = None
+    """The blocking command that is running, if any."""
+    blocked_ns: int = 0
+    """The total time for which commands have been blocked, which is not part of their latency."""
+    follow_ups: list[FollowUp] = field(default_factory=list)
+    """The work that begins once the running commands have been answered."""
+
+    def after_reply(self, steps: Steps[None], if_lost: Steps[None] | None = None) -> None:
+        """Run steps in the background, with all rights, once the command's reply has been written.
+
+        Inside a transaction or a script, that is the reply of the whole. Without a connection, the
+        steps begin at once. A CommandError ends them silently.
+
+        After a blocking command, a Redis connection also waits briefly for its client's next
+        command (kvnode.redis.server.connection.RECEIPT_MS).
+
+        Args:
+            steps: A generator that has not been started.
+            if_lost: Runs instead if the connection has closed, so that the reply was not written.
+        """
+        self.follow_ups.append(FollowUp(steps, if_lost, self.waiter is not None))
+        if not self.client.reports_replies:
+            self.on_replied(is_lost=self.client.is_closing)
+
+    def on_replied(self, *, is_lost: bool) -> None:
+        """Start the work that `after_reply` has put off."""
+        follow_ups = self.follow_ups[:]
+        self.follow_ups.clear()
+        for steps, if_lost, _ in follow_ups:
+            self.host.spawn(if_lost if is_lost and if_lost is not None else steps)
+
+    def interrupt(self) -> None:
+        """Make a blocked command notice that its client has left, or has been unblocked."""
+        if self.waiter is not None:
+            self.waiter.interrupt()
+
+    def become(self, caller: Caller) -> None:
+        """Run the following commands as another caller."""
+        self.caller, self.is_authenticated = caller, caller is not NOBODY
+
+    def user(self) -> User:
+        """Return the connection's user, with its current rights.
+
+        Raises:
+            CommandError: The user no longer exists.
+        """
+        if (user := self.caller.principal.find()) is None:
+            raise CommandError("the user was removed after this connection was opened", "NOAUTH")
+        return user
+
+
+def node_session(host: Host, keyspace: str) -> Session:
+    """Return a session with all rights, for the node's own work in a keyspace."""
+    return Session(
+        id=0, host=host, client=NoConnection(), caller=THIS_NODE, is_authenticated=True,
+        keyspace=keyspace,
+    )  # fmt: skip

@@ -1,0 +1,324 @@
+"""Runs a procedure at a key's *home*, which is its first healthy replica.
+
+A home keeps what makes a queue fast, such as its length and where its first item is. That memory
+only saves time, so two homes at once are safe.
+
+Invariants:
+- A node that receives a call runs it or declines it, and never passes it on.
+- A procedure runs at most once for a call, unless it is declared safe to repeat.
+- A call that may have had an effect ends with its result or with UNCERTAIN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar, overload
+
+from google.protobuf.message import DecodeError
+
+from kvnode.core.features import FeatureLevel
+from kvnode.core.keys import encode_key, partition_of_key
+from kvnode.core.messages import ErrorCode
+from kvnode.core.ring.topology import Topology
+from kvnode.redis.procedures.steps import Steps, as_node
+from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
+from kvnode.redis.state.session import Host, Session, node_session
+from kvnode.runtime.peers.calls import CALL_BYTES_MAX
+from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
+
+CALL_TIMEOUT_S = 30.0
+"""How long a caller waits for a home that stays connected. The procedure is not interrupted."""
+SERVED_CALLS_MAX = 4_096
+"""The most calls of other nodes that one node runs at a time."""
+
+Procedure = Callable[[Session, bytes, list[bytes]], Steps[Reply]]
+"""Gets a session of the home node that has all rights, the key, and further arguments.
+
+Its reply consists of bytes, integers, None and lists of these. It may raise CommandError.
+"""
+ProcedureT = TypeVar("ProcedureT", bound=Procedure)
+
+
+class Registered(NamedTuple):
+    """A procedure, with the options of `home_procedure`."""
+
+    run: Procedure
+    reads: bool
+    repeatable: bool
+
+
+PROCEDURES: Final[dict[str, Registered]] = {}
+
+
+@overload
+def home_procedure(procedure: ProcedureT, /) -> ProcedureT: ...
+@overload
+def home_procedure(
+    *, reads: bool = False, repeatable: bool = False
+) -> Callable[[ProcedureT], ProcedureT]: ...
+def home_procedure(
+    procedure: Procedure | None = None, /, *, reads: bool = False, repeatable: bool = False
+) -> Any:
+    """Register a function for `call_home`. Nodes know it by its name, which must not change.
+
+    Args:
+        procedure: The function, if the decorator is used without options.
+        reads: Whether it changes nothing that a client can see. It is then also repeatable.
+        repeatable: Whether it may run again at the next home if the first does not respond. The
+            first run may have had any part of its effect, and may even still be running.
+    """
+    if procedure is None:
+        return partial(home_procedure, reads=reads, repeatable=repeatable)
+    assert procedure.__name__ not in PROCEDURES, f"{procedure.__name__} is defined twice"
+    PROCEDURES[procedure.__name__] = Registered(procedure, reads, reads or repeatable)
+    return procedure
+
+
+def replicas_of(topology: Topology, keyspace: str, key: bytes) -> tuple[int, ...]:
+    """Return a key's replicas, in the order in which they become its home.
+
+    Raises:
+        CommandError: The keyspace does not exist.
+    """
+    if (settings := topology.keyspace(keyspace)) is None:
+        raise CommandError(f"there is no keyspace {keyspace!r}", cause=ErrorCode.UNKNOWN_KEYSPACE)
+    partition = partition_of_key(encode_key(keyspace, key), topology.partition_bits)
+    return topology.current_replicas(partition, settings.n)
+
+
+def may_repeat(procedure: Registered) -> bool:
+    """Return whether a call goes on to the next home after one has left it unanswered."""
+    return procedure.repeatable
+
+
+# ---- on the caller's node ------------------------------------------------------------------
+
+
+def call_home(
+    session: Session, key: bytes, procedure: Procedure, arguments: list[bytes]
+) -> Steps[Reply]:
+    """Run a procedure at a key's home. The caller has checked its user's rights.
+
+    Raises:
+        CommandError: The procedure raised it, or no home has answered.
+    """
+    host, registered = session.host, PROCEDURES[procedure.__name__]
+    _require_support(host)
+    replicas = replicas_of(host.node.topology, session.keyspace, key)
+    generation, request = _generation(host, session.keyspace), b""
+    silent = ""  # The first home that may have run the procedure without responding.
+    error = CommandError("no replica of the key is reachable", "NOREPLICAS")
+    try:
+        for node in _healthy_first(host, replicas):
+            if node == host.node.number:
+                if host.why_closed():
+                    continue
+                _require_generation(host, session.keyspace, generation)
+                return (yield from _run(host, registered, session.keyspace, key, arguments))
+            request = request or _request(session.keyspace, generation, key, procedure, arguments)
+            if (data := (yield from host.neighbours.call(node, request, CALL_TIMEOUT_S))) is None:
+                continue
+            response = _parse_response(data)
+            if response.HasField("value"):
+                return _decode(response.value)
+            if response.declined:
+                error = _error_in(response)
+            elif response.code:
+                raise _error_in(response)
+            else:
+                silent = silent or _name_of(host, node)
+                if not may_repeat(registered):
+                    break
+    except CommandError:
+        if not silent or registered.reads:  # Otherwise the earlier run may have had an effect.
+            raise
+    if not silent:
+        raise error
+    text = f"{silent}, which serves this key, did not respond"
+    if registered.reads:
+        raise CommandError(text, "TRYAGAIN", ErrorCode.TIMEOUT)
+    raise CommandError(text, "UNCERTAIN")
+
+
+def call_replica(
+    session: Session, node: int, key: bytes, procedure: Procedure, arguments: list[bytes],
+    timeout_s: float,
+) -> Steps[Reply]:  # fmt: skip
+    """Run a procedure that only reads at one replica. Return None if a peer gives no result."""
+    host, keyspace = session.host, session.keyspace
+    if node == host.node.number:
+        return (yield from _run(host, PROCEDURES[procedure.__name__], keyspace, key, arguments))
+    request = _request(keyspace, _generation(host, keyspace), key, procedure, arguments)
+    return _value_in((yield from host.neighbours.call(node, request, timeout_s)))
+
+
+def call_peer(
+    host: Host, node: int, procedure: Procedure, arguments: list[bytes], timeout_s: float
+) -> Steps[Reply]:
+    """Run a procedure that concerns no key at a peer. Return None if the peer gives no result."""
+    request = _request("", 0, b"", procedure, arguments)
+    return _value_in((yield from host.neighbours.call(node, request, timeout_s)))
+
+
+def _value_in(data: bytes | None) -> Reply:
+    response = _parse_response(data or b"")
+    return _decode(response.value) if response.HasField("value") else None
+
+
+def _require_support(host: Host) -> None:
+    node = host.node
+    if older := node.peer_levels.lacking(FeatureLevel.TYPED_KEYS, node.topology.members):
+        what = "hashes, sets, lists and the other data types"
+        text = f"{older[0]} runs a version that does not support {what}: upgrade it first"
+        raise CommandError(text, "NOREPLICAS")
+
+
+def _healthy_first(host: Host, replicas: tuple[int, ...]) -> list[int]:
+    """Return the healthy replicas. Suspicion is often brief, so suspects are the last resort."""
+    coordinator = host.node.coordinator
+    healthy = [node for node in replicas if coordinator.is_healthy(node)]
+    return healthy or [node for node in replicas if node in coordinator.reachable]
+
+
+def _name_of(host: Host, node: int) -> str:
+    member = host.node.topology.by_number(node)
+    return "a former member" if member is None else member.id
+
+
+def _request(
+    keyspace: str, generation: int, key: bytes, procedure: Procedure, arguments: list[bytes]
+) -> bytes:
+    request = HomeRequest(
+        procedure=procedure.__name__, keyspace=keyspace, generation=generation, key=key,
+        arguments=arguments,
+    ).SerializeToString()  # fmt: skip
+    if len(request) > CALL_BYTES_MAX:
+        raise CommandError(f"the arguments must be at most {CALL_BYTES_MAX:,} bytes in total")
+    return request
+
+
+def _parse_response(data: bytes) -> HomeResponse:
+    """Return a response. One that is missing or malformed has neither a value nor an error."""
+    try:
+        return HomeResponse.FromString(data)
+    except DecodeError:
+        return HomeResponse()
+
+
+def _error_in(response: HomeResponse) -> CommandError:
+    if response.code == "WRONGTYPE":
+        return WrongType()
+    cause = next((each for each in ErrorCode if each == response.cause), None)
+    return CommandError(response.message, response.code, cause)
+
+
+# ---- at the home ---------------------------------------------------------------------------
+
+
+def serve(host: Host, data: bytes, respond: Callable[[bytes], None]) -> None:
+    """Run another node's call in the background, and pass the encoded response to `respond`."""
+    try:
+        request = HomeRequest.FromString(data)
+        _require_willing(host, request, len(data))
+    except DecodeError:
+        respond(_error_response(CommandError("malformed call from another node"), declined=True))
+    except CommandError as error:
+        respond(_error_response(error, declined=True))
+    else:
+        host.spawn(_serve(host, request, len(data), respond))
+
+
+def _require_willing(host: Host, request: HomeRequest, size: int) -> None:
+    """Raise CommandError if the caller should use another replica."""
+    name, load = _name_of(host, host.node.number), host.served_calls
+    if why := host.why_closed():
+        raise CommandError(f"{name}: {why}", "NOREPLICAS")
+    if request.procedure not in PROCEDURES:
+        raise CommandError(f"{name} runs a version without this command: upgrade it", "NOREPLICAS")
+    if request.keyspace:  # A request of `call_peer` has none.
+        _require_generation(host, request.keyspace, request.generation)
+        if host.node.number not in replicas_of(host.node.topology, request.keyspace, request.key):
+            raise CommandError(f"{name} is no longer a replica of the key", "TRYAGAIN")
+    is_full = load.count >= SERVED_CALLS_MAX or load.size + size > host.limits.clients_bytes
+    if load.count and is_full:
+        raise CommandError(f"{name} is overloaded with commands of other nodes", "TRYAGAIN")
+
+
+def _serve(
+    host: Host, request: HomeRequest, size: int, respond: Callable[[bytes], None]
+) -> Steps[None]:
+    registered, load = PROCEDURES[request.procedure], host.served_calls
+    load.count += 1
+    load.size += size
+    try:
+        arguments, response = list(request.arguments), HomeResponse()
+        reply = yield from _run(host, registered, request.keyspace, request.key, arguments)
+        _encode(reply, response.value)
+        data = response.SerializeToString()
+    except CommandError as error:
+        # If this node has begun to stop, the next home can finish what is safe to repeat.
+        is_interrupted = host.why_closed() and may_repeat(registered)
+        data = b"" if is_interrupted else _error_response(error)
+    except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
+        host.on_bug(request.procedure, bug)
+        text = f"internal error in {_name_of(host, host.node.number)}; see its log"
+        data = _error_response(CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL))
+    finally:
+        load.count -= 1
+        load.size -= size
+    respond(data)
+
+
+def _run(
+    host: Host, procedure: Registered, keyspace: str, key: bytes, arguments: list[bytes]
+) -> Steps[Reply]:
+    return as_node(procedure.run(node_session(host, keyspace), key, arguments))
+
+
+def _generation(host: Host, keyspace: str) -> int:
+    """Return a keyspace's generation, or -1 if there is no such keyspace."""
+    settings = host.node.topology.keyspace(keyspace)
+    return -1 if settings is None else settings.generation
+
+
+def _require_generation(host: Host, keyspace: str, generation: int) -> None:
+    if _generation(host, keyspace) != generation:
+        text = f"keyspace {keyspace!r} was flushed or dropped since the command began"
+        raise CommandError(text, "TRYAGAIN")
+
+
+def _error_response(error: CommandError, *, declined: bool = False) -> bytes:
+    message = str(error).removeprefix(f"{error.code} ")
+    return HomeResponse(
+        code=error.code, message=message, cause=error.cause or 0, declined=declined
+    ).SerializeToString()
+
+
+def _encode(reply: Any, value: HomeValue) -> None:
+    if reply is None:
+        value.null = True
+    elif isinstance(reply, bytes):
+        value.data = reply
+    elif isinstance(reply, int):
+        value.number = b"%d" % reply
+    elif not isinstance(reply, list | tuple):
+        raise TypeError(f"a procedure cannot return a {type(reply).__name__}")
+    elif reply and all(type(each) is bytes for each in reply):
+        value.strings.extend(reply)
+    else:
+        value.SetInParent()
+        for each in reply:
+            _encode(each, value.values.add())
+
+
+def _decode(value: HomeValue) -> Reply:
+    match value.WhichOneof("scalar"):
+        case "null":
+            return None
+        case "data":
+            return value.data
+        case "number":
+            return int(value.number)
+        case _:
+            return list(value.strings) or [_decode(each) for each in value.values]

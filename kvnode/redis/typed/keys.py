@@ -1,0 +1,402 @@
+"""One command's view of a typed key, through which it reads and writes members.
+
+A member's *name* is its entry key without `MEMBER_MARK`. It begins with a letter that belongs to
+the key's type, and each type defines the rest.
+
+Invariants:
+- A command sees only the members above the watermark, judged by the time at which it began.
+- A member's timestamp exceeds the watermark, and that of the version which the command has read.
+- A key's header is acknowledged before its first member is written.
+- The timestamp is taken before the header is read. A member that races with a delete or an expiry
+  therefore tends to be removed with the key, and not to be left without a header.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
+from kvnode.core.messages import ErrorCode, Failure, GetResult
+from kvnode.core.scan_messages import ScanDetail
+from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
+from kvnode.core.writes.put import Delete, Put
+from kvnode.redis.procedures.steps import (
+    REQUESTS_PER_STEP,
+    Steps,
+    as_node,
+    error_of,
+    execute,
+    read_all,
+    sleep,
+    write_all,
+)
+from kvnode.redis.protocol.replies import CommandError, WrongType
+from kvnode.redis.protocol.reply_memory import ELEMENT_COST
+from kvnode.redis.state.session import Session
+from kvnode.redis.values.access import checked, for_writer
+from kvnode.redis.values.headers import (
+    has_members,
+    header_in,
+    header_read,
+    header_write,
+    member_scan,
+    retire,
+)
+from kvnode.redis.values.rewrites import OnWon, Plan, Target, rewrite
+from kvnode.redis.values.stored import generation_of
+from kvnode.runtime.clients.requests import (
+    Read,
+    Request,
+    ScanRequest,
+    ScanResult,
+    Write,
+    WriteResult,
+)
+from kvproto.expiry import NEVER
+from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
+
+TYPED_KEY_BYTES_MAX = KEY_BYTES_MAX - 512
+"""The longest name of a typed key. The rest of the limit on keys is for the names of members."""
+MEMBERS_PER_STEP = REQUESTS_PER_STEP // 2
+"""A command that names more members than this opens its key again for each such group."""
+REPLY_MEMBERS_MAX = 100_000
+"""The most members in one reply."""
+ID_BYTES = 16
+"""The length of the hash that stands for a member in its name."""
+
+
+class Member(NamedTuple):
+    """A member that counts."""
+
+    name: bytes
+    value: bytes
+    timestamp: int
+
+
+class Span(NamedTuple):
+    """The members whose names begin with `prefix` and lie in [start, end)."""
+
+    prefix: bytes
+    start: bytes = b""
+    end: bytes = b""
+    """An empty bound means no bound."""
+    is_reverse: bool = False
+
+
+class Page(NamedTuple):
+    """Some members of a span, in its order. They can be few or none although more follow."""
+
+    members: list[Member]
+    cursor: bytes
+    """Where the next page begins, or empty after the last."""
+
+
+def member_id(member: bytes) -> bytes:
+    """Return the hash that stands for a member of any length. It is stored, and must not change."""
+    return hashlib.blake2b(member, digest_size=ID_BYTES).digest()
+
+
+def member_key(name: bytes) -> MemberKey:
+    """Return the entry key under which a member is stored."""
+    return MemberKey(MEMBER_MARK + name)
+
+
+def in_order_of_writing(members: list[Member]) -> list[Member]:
+    """Sort a short reply by timestamp, which resembles the order of a small key in Redis."""
+    is_short = len(members) <= MEMBERS_PER_STEP
+    return sorted(members, key=lambda member: member.timestamp) if is_short else members
+
+
+def reset_missed_counters(writes: Sequence[Write], results: Sequence[WriteResult]) -> Steps[None]:
+    """Repeat the writes of fields whose coordinators did not know that the fields were counters.
+
+    Such a write resets no increments, so they would be added to its value. Its result has its own
+    timestamp as `newer`, and its coordinator now has the counter.
+
+    Raises:
+        CommandError: A repeat failed, which is UNCERTAIN.
+    """
+    repeats = [
+        write._replace(timestamp=result.newer + 1)
+        for write, result in zip(writes, results, strict=True)
+        if result.newer == write.timestamp
+    ]
+    try:
+        yield from write_all(repeats)
+    except CommandError as error:
+        raise CommandError(f"a field may keep its earlier count: {error}", "UNCERTAIN") from None
+
+
+class TypedKey:
+    """A key of one type, as one command sees it. `open` must run before any other step.
+
+    Args:
+        session: The command's session.
+        key: The key's name, which is checked here.
+        key_type: The type that the command works on.
+        writes: Whether the command writes. It then needs no right to read. It also makes do with
+            one replica if a read quorum is out of reach, so both sides of a partition can write.
+
+    Raises:
+        CommandError: The key is empty, too long or reserved.
+    """
+
+    def __init__(
+        self, session: Session, key: bytes, key_type: KeyType, *, writes: bool = False
+    ) -> None:
+        if len(checked(key)) > TYPED_KEY_BYTES_MAX:
+            limit = f"{TYPED_KEY_BYTES_MAX:,} bytes"
+            raise CommandError(f"the key of a {key_type.label} must be at most {limit}")
+        self.session, self.key, self.key_type = session, key, key_type
+        self._writes, self._r = writes, 0
+        self._generation = generation_of(session)
+        self.now_ms = session.host.wall_ms()
+        self.stamp: int = session.host.clock.tick(self.now_ms) if writes else 0
+        """The timestamp of the command's next write. Reads raise it as far as they need to."""
+
+    # ---- opening ---------------------------------------------------------------------------
+
+    def open(self, names: Sequence[bytes] = ()) -> Steps[list[Member | None]]:
+        """Read the header, and return the members with these names.
+
+        Raises:
+            CommandError: The key has another type, or a read failed.
+        """
+        first, rest = names[: REQUESTS_PER_STEP - 1], names[REQUESTS_PER_STEP - 1 :]
+        found = self._counting(first, (yield from self.open_with(self.reads(first))))
+        return found + (yield from self.get(rest)) if rest else found
+
+    def open_page(self, span: Span, limit: int = PAGE_KEYS) -> Steps[Page]:
+        """Read the header, and return the first page of a span."""
+        (result,) = yield from self.open_with([self._scan(span, limit)])
+        return self._page(result)
+
+    def open_with(self, requests: Sequence[Request]) -> Steps[list[Any]]:
+        """Read the header in one step with other requests, and return their results.
+
+        The requests must be safe to repeat.
+        """
+        own, *results = yield from self.run([header_read(self.session, self.key), *requests])
+        self.own: GetResult = own
+        """The read of the key itself. It is also set if the key has another type."""
+        self.header = header = header_in(own)
+        self.watermark = header.watermark(self.now_ms)
+        """A member counts if its timestamp is above this."""
+        found = header.type_at(self.now_ms)
+        is_string = own.value is not None and type_in(own.value) is None
+        if is_string or found not in (None, self.key_type):
+            raise WrongType
+        self.has_type = found is not None
+        """Whether the header has the type. The key may have members without, and the reverse."""
+        if self._writes:
+            least = self.watermark if self.has_type else header.least_stamp(self.now_ms)
+            if least >= self.stamp:
+                if least > self.session.host.clock.last and least >> LOGICAL_BITS >= self.now_ms:
+                    # Deleting and creating a key in a loop must not push the clocks ahead.
+                    yield from sleep(0.001)
+                self.stamp_after(least)
+        return results
+
+    # ---- reading ---------------------------------------------------------------------------
+
+    def reads(self, names: Sequence[bytes]) -> list[Request]:
+        """Return the requests that read members. `member_in` interprets their results."""
+        keyspace, key = self.session.keyspace, self.key
+        return [Read(keyspace, MemberKey(MEMBER_MARK + name), key) for name in names]
+
+    def member_in(self, name: bytes, result: GetResult) -> Member | None:
+        """Return the member that a read has found if it counts, and stamp later writes above it."""
+        if self._writes and result.timestamp >= self.stamp:
+            self.stamp_after(result.timestamp)
+        if result.value is None or result.timestamp <= self.watermark:
+            return None
+        return Member(name, result.value, result.timestamp)
+
+    def get(self, names: Sequence[bytes]) -> Steps[list[Member | None]]:
+        """Return the members with these names."""
+        found: list[Member | None] = []
+        size = 0
+        for start in range(0, len(names), REQUESTS_PER_STEP):
+            some = names[start : start + REQUESTS_PER_STEP]
+            found += self._counting(some, (yield from self.run(self.reads(some))))
+            size += sum([len(each.value) for each in found[start:] if each is not None])
+            self.require_fits(0, size, "")
+        return found
+
+    def page(self, span: Span, limit: int = PAGE_KEYS, cursor: bytes = b"") -> Steps[Page]:
+        """Return a page of a span, with at most `limit` members."""
+        (result,) = yield from self.run([self._scan(span, limit)._replace(cursor=cursor)])
+        return self._page(result)
+
+    def take(
+        self, span: Span, count: int | None, *, first: Page | None = None, advice: str = ""
+    ) -> Steps[list[Member]]:
+        """Return the first `count` members of a span, or all if `count` is None.
+
+        Args:
+            span: The members.
+            count: The most members to return.
+            first: The span's first page, if `open_page` has returned it.
+            advice: What the error advises if the members do not fit into one reply.
+
+        Raises:
+            CommandError: There are too many members for one reply, or a read failed.
+        """
+        limit = PAGE_KEYS if count is None else max(1, min(count, PAGE_KEYS))
+        page = first or (yield from self.page(span, limit))
+        members: list[Member] = []
+        size = 0
+        while True:
+            fresh = page.members if count is None else page.members[: count - len(members)]
+            members += fresh
+            size += sum([len(each.name) + len(each.value) for each in fresh])
+            self.require_fits(len(members), size, advice)
+            if not page.cursor or len(members) == count:
+                return members
+            limit = min(4 * limit, PAGE_KEYS)  # The pages are short because of deleted members.
+            page = yield from self.page(span, limit, page.cursor)
+
+    def count_page(self, span: Span, limit: int, cursor: bytes) -> Steps[tuple[int, bytes]]:
+        """Return the number of members in a page of a span, and its cursor. 0 is no limit."""
+        if self.watermark > self.header.swept:  # Some stored members may not count.
+            members, cursor = yield from self.page(span, limit, cursor)
+            return len(members), cursor
+        what = ScanDetail.KEYS if limit else ScanDetail.COUNT
+        (page,) = yield from self.run([self._scan(span, limit)._replace(what=what, cursor=cursor)])
+        return page.total, page.cursor
+
+    # ---- writing ---------------------------------------------------------------------------
+
+    def stamp_after(self, timestamp: int) -> None:
+        """Make the command's next write newer than a timestamp."""
+        host = self.session.host
+        now_ms = host.wall_ms()
+        host.clock.observe(Timestamp(timestamp), now_ms)
+        self.stamp = max(host.clock.tick(now_ms), timestamp + 1)
+
+    def create(self) -> Steps[None]:
+        """Give the header its type, unless it has it. This must precede the write of a member."""
+        if self.has_type:
+            return
+        settings = self.session.host.node.topology.keyspace(self.session.keyspace)
+        expires_ms = self.now_ms + 1_000 * settings.ttl_s if settings and settings.ttl_s else 0
+        header = self.header.create(self.key_type, self.stamp, self.now_ms, expires_ms)
+        write = header_write(self.session, self.key, header)
+        yield from execute(write._replace(generation=self._generation))
+        self.header, self.has_type = header, True
+
+    def writing(self, name: bytes, value: bytes | None, stamp: int) -> Write:
+        """Return the request that stores a member, or removes it if `value` is None."""
+        operation = Delete() if value is None else Put(value, NEVER)
+        return Write(
+            self.session.keyspace, MemberKey(MEMBER_MARK + name), operation, self.key,
+            timestamp=stamp, generation=self._generation,
+        )  # fmt: skip
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> Steps[None]:
+        """Store members and remove those whose value is None, creating the key if necessary.
+
+        The members get consecutive timestamps in the order of `changes`.
+
+        Raises:
+            CommandError: A member is too large, or a write failed.
+        """
+        values = [(name, value) for name, value in changes.items() if value is not None]
+        for name, value in values:
+            self.require_storable(name, value)
+        if values:
+            yield from self.create()
+        stamp, host = self.stamp, self.session.host
+        self.stamp += len(changes)
+        host.clock.observe(Timestamp(self.stamp), host.wall_ms())
+        writes = [self.writing(*change, stamp + at) for at, change in enumerate(changes.items())]
+        results = yield from write_all(writes)
+        if self.key_type is KeyType.HASH:
+            yield from reset_missed_counters(writes, results)
+
+    def rewrite(self, name: bytes, plan: Plan, on_won: OnWon | None = None) -> Steps[bool]:
+        """Change one member by a conditional write, as kvnode.redis.values.rewrites does.
+
+        A plan that stores a value must call `create` first, and use the expiry NEVER.
+        """
+        return rewrite(
+            self.session, Target(self.key, member_key(name), self.watermark), plan, on_won
+        )
+
+    def after_removal(self) -> Steps[None]:
+        """Remove the key's expiry if its last member is gone, as a new key must not inherit it."""
+        if not (self.has_type and self.header.expiry):
+            return
+        probe = has_members(self.session, self.key, self.key_type, self.watermark)
+        try:
+            if not (yield from as_node(probe)):
+                yield from retire(self.session, self.key, self.header, self.now_ms)
+        except CommandError:
+            return  # The removal has succeeded, and the cleanup job checks the key later.
+
+    def require_storable(self, name: bytes, value: bytes) -> None:
+        """Raise CommandError if a member is too large. Call this before a command's first write."""
+        if len(value) > (limit := self.session.host.limits.value_bytes):
+            what = f"a member of a {self.key_type.label}"
+            raise CommandError(f"{what} must be at most {limit:,} bytes, got {len(value):,}")
+        if (excess := len(self.key) + len(MEMBER_MARK) + len(name) - KEY_BYTES_MAX) > 0:
+            raise CommandError(f"the key and the field together are {excess:,} bytes too long")
+
+    # ---- requests and their results --------------------------------------------------------
+
+    def run(self, requests: list[Request]) -> Steps[list[Any]]:
+        """Run reads of this key, and return their results."""
+        if not self._writes:
+            return read_all(requests)
+        return for_writer(self.session, (self.key,), self._run_for_write(requests))
+
+    def _run_for_write(self, requests: list[Request]) -> Steps[list[Any]]:
+        if self._r:
+            requests = [
+                each._replace(r=self._r) if isinstance(each, Read | ScanRequest) else each
+                for each in requests
+            ]
+        responses: list[Any] = yield requests
+        for request, response in zip(requests, responses, strict=True):
+            if type(response) is Failure:
+                lacks_quorum = response.code is ErrorCode.UNAVAILABLE and type(request) is not Write
+                if self._r or not lacks_quorum:
+                    raise error_of(response)
+                self._r = 1
+                return (yield from self._run_for_write(requests))
+        return responses
+
+    def _counting(self, names: Sequence[bytes], results: list[Any]) -> list[Member | None]:
+        return [self.member_in(*pair) for pair in zip(names, results, strict=True)]
+
+    def _scan(self, span: Span, limit: int) -> ScanRequest:
+        return member_scan(self.session, self.key, span.prefix)._replace(
+            start=span.start and MEMBER_MARK + span.start,
+            end=span.end and MEMBER_MARK + span.end,
+            is_reverse=span.is_reverse,
+            limit=limit,
+        )
+
+    def _page(self, result: ScanResult) -> Page:
+        skip, watermark = len(MEMBER_MARK), self.watermark
+        members = [
+            Member(key[skip:], row.value, row.timestamp)
+            for key, row in zip(result.keys, result.rows, strict=True)
+            if row.timestamp > watermark
+        ]
+        if self._writes and members:
+            newest = max([each.timestamp for each in members])
+            if newest >= self.stamp:
+                self.stamp_after(newest)
+        return Page(members, result.cursor)
+
+    def require_fits(self, count: int, size: int, advice: str) -> None:
+        """Raise CommandError if so many members, or bytes, do not fit into one reply."""
+        limit = self.session.host.limits.client_bytes
+        if count > REPLY_MEMBERS_MAX or size > limit:
+            most = f"{REPLY_MEMBERS_MAX:,} members and {limit:,} bytes"
+            raise CommandError(f"a reply has at most {most}: {advice or 'read fewer members'}")
+        if (memory := self.session.reply_memory) is not None:
+            memory.hold(size + 2 * ELEMENT_COST * count)  # A member has a name and a value.

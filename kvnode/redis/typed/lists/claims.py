@@ -1,0 +1,347 @@
+"""Pops and moves, which give each item to one taker although homes and connections can fail.
+
+A pop replaces its item by a claim. The node that has the client's connection releases the claim
+once it has sent the reply. A claim that stays for `pop_in_doubt_ms` is *in doubt*.
+
+Invariants:
+- An item becomes a claim, and a claim changes, only by a conditional write on its version.
+- A claim holds its item, so the item is stored at every moment.
+- A move's claim is removed only after the destination has the item.
+- Every attempt of a move writes the same position with the same timestamp, so a repeated put loses
+  against the claim or the tombstone of whichever command has taken the copy. Only a move that is
+  completed much later, and finds nothing at that position, takes a new timestamp.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from kvnode.core.messages import Failure, Outcome
+from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute, together
+from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
+from kvnode.redis.state import list_entries
+from kvnode.redis.state.key_queues import await_turn
+from kvnode.redis.state.list_entries import Claim, Destination, claim_in, item_in
+from kvnode.redis.state.list_memory import Taker
+from kvnode.redis.state.session import Session
+from kvnode.redis.typed.homes import call_home, home_procedure
+from kvnode.redis.typed.keys import Member, member_key
+from kvnode.redis.typed.lists.home import HomeList
+from kvnode.runtime.clients.requests import ConditionalCall, Decision
+from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.expiry import NEVER
+from kvproto.timestamps import ms_of_hlc
+
+POP_BYTES_MAX = 8 << 20
+"""A pop with a count takes no further items once it has this many bytes."""
+_RESOLVED_AT_ONCE = 32
+_RESOLVE_AGAIN_MS = 1_000
+_READ = ConditionalRequest(Action.READ, is_raw=True)
+
+
+class Taken(NamedTuple):
+    """A claim that a command holds."""
+
+    name: bytes
+    version: int
+    claim: Claim
+
+
+def replacing(
+    session: Session,
+    key: bytes,
+    name: bytes,
+    version: int,
+    value: bytes | None,
+    *,
+    is_claim: bool = False,
+) -> ConditionalCall:
+    """Return the request that replaces or deletes a member if it still has this version.
+
+    No plain write changes a claim other than by deleting it, so `is_claim` saves a round trip.
+    """
+    request = ConditionalRequest(
+        Action.DELETE if value is None else Action.PUT, Condition.VERSION, value or b"", version,
+        ttl_ms=0 if value is None else NEVER, is_raw=True, is_exclusive=is_claim,
+    )  # fmt: skip
+    return ConditionalCall(session.keyspace, member_key(name), request, key)
+
+
+# ---- taking items ----------------------------------------------------------------------------
+
+
+def pop(
+    home: HomeList, command: bytes, is_right: bool, count: int, destination: Destination | None
+) -> Steps[list[Taken]]:
+    """Claim up to `count` items from one end.
+
+    Raises:
+        CommandError: No claim is confirmed, and a request failed.
+    """
+    taken: list[Taken] = []
+    began_ms = home.host.wall_ms()
+    try:
+        while len(taken) < count and sum([len(each.claim.item) for each in taken]) < POP_BYTES_MAX:
+            if not (items := (yield from _reserve(home, is_right, count - len(taken)))):
+                break
+            results = yield from together(
+                [_claim(home, Member(*item), command, destination) for item in items]
+            )
+            taken += [each for each in results if isinstance(each, Taken)]
+            if errors := [each for each in results if isinstance(each, CommandError)]:
+                raise max(errors, key=lambda error: error.code == "UNCERTAIN")
+            # The first claims must not fall into doubt before the reply. Also, another home may be
+            # taking the same items, and always be first.
+            if home.host.wall_ms() >= began_ms + 2 * home.host.limits.timeout_ms:
+                raise CommandError("other commands kept taking the items first", "TRYAGAIN")
+    except CommandError:
+        if not taken:
+            raise
+    return taken
+
+
+def earlier_claims(home: HomeList, command: bytes, is_right: bool) -> Steps[list[Taken]]:
+    """Return the claims of a command's earlier attempts, and renew them so that they stay its own.
+
+    Raises:
+        CommandError: A request failed.
+    """
+    names = [name for name, known in home.memory.claims.items() if known.command == command]
+    taken = []
+    for name in sorted(names, reverse=is_right):
+        version, claim = yield from _confirm(home, name)
+        if claim is not None and claim.command == command:
+            call = replacing(home.session, home.key.key, name, version, claim.encoded())
+            seen: Decision = yield from execute(call)
+            if seen.verdict is Verdict.WON:
+                taken.append(Taken(name, seen.version, claim))
+    return taken
+
+
+def claiming(home: HomeList, item: Member, claim: Claim) -> Steps[Decision | Failure]:
+    """Replace an item by a claim, unless another command has changed it."""
+    call = replacing(home.session, home.key.key, item.name, item.timestamp, claim.encoded())
+    result: Decision | Failure
+    (result,) = yield [call]
+    return result
+
+
+def _reserve(home: HomeList, is_right: bool, count: int) -> Steps[list[tuple[bytes, bytes, int]]]:
+    """Reserve some items at one end, or none if the list is empty.
+
+    The pop whose turn it is scans for all pops that are waiting, which then claim concurrently.
+    """
+    memory, me = home.memory, Taker(min(count, REQUESTS_PER_STEP))
+    takers = memory.takers.setdefault(is_right, [])
+    takers.append(me)
+    try:
+        with home.turn() as turn:
+            yield from await_turn(turn)
+            if me.items is None:
+                yield from _serve(home, is_right, [each for each in takers if each.items is None])
+    finally:
+        takers.remove(me)
+    return me.items or []
+
+
+def _serve(home: HomeList, is_right: bool, takers: list[Taker]) -> Steps[None]:
+    wanted = min(sum([each.count for each in takers]), REQUESTS_PER_STEP)
+    with home.walk(is_right) as walk:
+        # One more item shows whether the stretch ends here, which saves the next pop a scan.
+        items = (yield from walk.next(wanted + 1))[:wanted]
+        for item in items:
+            home.memory.begin_removal(item.name)
+        if items:
+            walk.cut_through(items[-1].name)
+    at = 0
+    for taker in takers:
+        if items and at >= len(items):
+            return
+        taker.items = list(items[at : at + taker.count])
+        at += taker.count
+
+
+def _claim(
+    home: HomeList, item: Member, command: bytes, destination: Destination | None
+) -> Steps[Taken | CommandError | None]:
+    """Claim a reserved item. Return None if it is gone, and an error instead of raising it."""
+    memory, name, limits = home.memory, item.name, home.host.limits
+    claim = Claim(command, item_in(item.value), item.timestamp, destination)
+    if destination and len(claim.encoded()) > limits.value_bytes:
+        memory.end_as_item(name)
+        most = f"{limits.value_bytes - list_entries.CLAIM_BYTES:,} bytes"
+        return CommandError(f"an item and the key that it moves to must be at most {most} together")
+    seen = yield from claiming(home, item, claim)
+    due_ms = home.host.wall_ms() + limits.pop_in_doubt_ms
+    if isinstance(seen, Failure):
+        if seen.outcome is Outcome.UNCERTAIN:
+            memory.note_claim(name, command, due_ms)
+            memory.end_as_unknown(name)
+        else:
+            memory.end_as_item(name)
+        return error_of(seen)
+    if seen.verdict is Verdict.WON:
+        memory.note_claim(name, command, due_ms)
+        memory.end_as_gone(name)
+        return Taken(name, seen.version, claim)
+    if is_item(home, seen) and seen.version > item.timestamp:
+        memory.end_as_item(name)  # LSET has replaced it, so the next scan finds it again.
+    else:
+        memory.end_as_gone(name)
+        memory.is_suspect = True
+    return None
+
+
+def is_item(home: HomeList, seen: Decision) -> bool:
+    """Return whether a conditional call has found an item that counts."""
+    return seen.value is not None and seen.version > home.key.watermark and not claim_in(seen.value)
+
+
+# ---- ending claims ---------------------------------------------------------------------------
+
+
+@home_procedure(repeatable=True)
+def list_release(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Remove claims whose items have been delivered. The arguments are names and versions."""
+    claims = list(zip(arguments[::2], map(int, arguments[1::2]), strict=True))
+    with session.host.lists.use(session.keyspace, key) as memory:
+        for start in range(0, len(claims), REQUESTS_PER_STEP):
+            some = claims[start : start + REQUESTS_PER_STEP]
+            results = yield [replacing(session, key, *claim, None, is_claim=True) for claim in some]
+            for (name, _), result in zip(some, results, strict=True):
+                if isinstance(result, Failure):
+                    raise error_of(result)
+                if result.verdict is Verdict.WON or result.value is None:
+                    memory.claims.pop(name, None)
+    return None
+
+
+def deliver(home: HomeList, taken: Taken) -> Steps[None]:
+    """Store a moved item at its destination. Its claim must stay until this has succeeded.
+
+    Raises:
+        CommandError: The destination may not have the item.
+    """
+    assert taken.claim.destination is not None
+    key, name, stamp = taken.claim.destination
+    yield from call_home(home.session, key, list_put, [name, b"%d" % stamp, taken.claim.item])
+
+
+@home_procedure(reads=True)
+def list_position(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the name and the timestamp for an item that will be moved to one end of a list."""
+    with session.host.lists.use(session.keyspace, key) as memory:
+        home = HomeList(session, key, memory, writes=True)
+        yield from home.open()
+        name = list_entries.position(home.new_stamps(1)[0], bool(arguments[0]), session.host.random)
+        return [name, home.key.stamp]
+
+
+@home_procedure(repeatable=True)
+def list_put(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Store a moved item, unless it was stored and removed before. This can be repeated."""
+    name, stamp, item = arguments[0], int(arguments[1]), arguments[2]
+    with session.host.lists.use(session.keyspace, key) as memory:
+        home = HomeList(session, key, memory, writes=True)
+        try:
+            (found,) = yield from home.open(home.key.reads([name]))
+        except WrongType:
+            return None  # The key was replaced after the move began, which removes the item too.
+        if is_long_ago(home, stamp) and not found.timestamp:
+            # The cleanup job may have raised the watermark since, although nobody deleted the key.
+            stamp = home.key.stamp
+        if stamp <= home.key.watermark or found.timestamp > stamp:
+            return None
+        # The watermark has just been checked, so an old timestamp need not be refused as late.
+        write = home.key.writing(name, list_entries.stored(item), stamp)._replace(is_restored=True)
+        is_new = not found.timestamp and name not in memory.in_flight
+        memory.is_suspect |= not is_new
+        with home.adding([name] if is_new else [], is_pushed=True):
+            yield from home.create()
+            yield from execute(write)
+    return None
+
+
+def is_long_ago(home: HomeList, stamp: int) -> bool:
+    """Return whether a move began so long ago that its destination may have been cleaned up."""
+    return ms_of_hlc(stamp) < home.key.now_ms - 2 * home.host.limits.max_skew_ms
+
+
+def destination_in(home: HomeList, key: bytes, is_right: bool) -> Steps[Destination]:
+    """Have a list's home choose the place for a moved item.
+
+    Raises:
+        CommandError: The key has another type, or its home is out of reach.
+    """
+    reply: Any = yield from call_home(home.session, key, list_position, [b"1" * is_right])
+    return Destination(key, *reply)
+
+
+def resolve_claims(home: HomeList) -> Steps[None]:
+    """End some of the claims that are in doubt. A failure only postpones that."""
+    now_ms = home.host.wall_ms()
+    names = home.memory.take_due_claims(now_ms, _RESOLVED_AT_ONCE, now_ms + _RESOLVE_AGAIN_MS)
+    if not names:
+        return
+    writer = HomeList(home.session, home.key.key, home.memory, writes=True)
+    with suppress(CommandError):
+        yield from writer.key.open()
+        yield from together([_resolve(writer, name) for name in names])
+
+
+def _resolve(home: HomeList, name: bytes) -> Steps[None]:
+    memory, limits = home.memory, home.host.limits
+    with suppress(CommandError):
+        version, claim = yield from _confirm(home, name)
+        if claim is None:
+            return
+        if (due_ms := ms_of_hlc(version) + limits.pop_in_doubt_ms) > home.host.wall_ms():
+            memory.note_claim(name, claim.command, due_ms)
+            return
+        if claim.destination is not None:
+            yield from deliver(home, Taken(name, version, claim))
+        elif limits.pop_in_doubt == "requeue" and claim.written > home.key.watermark:
+            yield from _requeue(home, Taken(name, version, claim))
+            return
+        yield from list_release(home.session, home.key.key, [name, b"%d" % version])
+
+
+def give_back(home: HomeList, name: bytes, version: int) -> Steps[None]:
+    """Requeue an item if its claim still has this version.
+
+    Raises:
+        CommandError: A request failed.
+    """
+    found, claim = yield from _confirm(home, name)
+    if claim is not None and found == version and claim.written > home.key.watermark:
+        yield from _requeue(home, Taken(name, version, claim))
+
+
+def _requeue(home: HomeList, taken: Taken) -> Steps[None]:
+    """Turn a claim into an item again, at its old position."""
+    value = list_entries.stored(taken.claim.item)
+    with home.adding([taken.name]):
+        yield from home.create()
+        call = replacing(home.session, home.key.key, taken.name, taken.version, value)
+        if (yield from execute(call)).verdict is not Verdict.WON:
+            raise CommandError("the claim has changed", "TRYAGAIN")
+    home.memory.claims.pop(taken.name, None)
+
+
+def _confirm(home: HomeList, name: bytes) -> Steps[tuple[int, Claim | None]]:
+    """Return a claim with its version, or forget it. A scan can show one that was never chosen."""
+    call = ConditionalCall(home.session.keyspace, member_key(name), _READ, home.key.key)
+    seen: Decision = yield from execute(call)
+    counts = seen.value is not None and seen.version > home.key.watermark
+    if (claim := claim_in(seen.value or b"") if counts else None) is None:
+        home.memory.claims.pop(name, None)
+        if counts and name not in home.memory.in_flight:
+            home.memory.end_as_unknown(name)
+    return seen.version, claim
+
+
+def release_arguments(taken: Sequence[Taken]) -> list[bytes]:
+    """Return the arguments of `list_release` for these claims."""
+    return [part for each in taken for part in (each.name, b"%d" % each.version)]

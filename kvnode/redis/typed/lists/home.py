@@ -1,0 +1,321 @@
+"""One command's view of a list at its home: keeps the memory valid, and walks and adds items.
+
+A node that becomes a list's home raises the header's `created` by a few ticks, which changes
+nothing for users. Every command reads the header, so a former home notices that its memory is out
+of date, even if it never noticed that it had been replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from kvnode.core.constants import PAGE_KEYS
+from kvnode.core.summaries.summary import Question
+from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, execute, wait
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state import list_entries
+from kvnode.redis.state.list_entries import FIRST, LAST, after, offset_of
+from kvnode.redis.state.list_memory import ListMemory, Watch
+from kvnode.redis.state.session import Session
+from kvnode.redis.typed.blocking import announce
+from kvnode.redis.typed.keys import Member, Span, TypedKey
+from kvnode.redis.typed.lists import passes
+from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
+from kvnode.redis.values.headers import header_write, retire
+from kvnode.redis.values.stored import generation_of
+from kvnode.runtime.clients.requests import Request
+from kvproto.typed_keys import KeyType
+
+STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
+_MARK_TICKS = 64
+_PASS_POLL_S = 0.1
+_SLOW_PAGE_MS = 50
+"""A short page that takes longer than this has probably stepped over many tombstones."""
+
+
+class Route(NamedTuple):
+    """The arguments of `HomeList.walk`, and the number of items that the walk must skip."""
+
+    is_reverse: bool
+    start: bytes
+    skip: int
+
+
+class HomeList:
+    """A list, as one command sees it at the list's home. `open` must run before any other step."""
+
+    def __init__(self, session: Session, key: bytes, memory: ListMemory, *, writes: bool) -> None:
+        self.session, self.host, self.memory = session, session.host, memory
+        self.key = TypedKey(session, key, KeyType.LIST, writes=writes)
+
+    # ---- opening ---------------------------------------------------------------------------
+
+    def open(self, reads: Sequence[Request] = (), *, is_probe: bool = False) -> Steps[list[Any]]:
+        """Read the header, and wait for a pass if the memory does not fit it.
+
+        The memory may still be uncounted afterwards, if that pass takes long.
+
+        Args:
+            reads: Requests to run together with the header's. Their results are returned.
+            is_probe: Whether the caller only asks if the list has an item. It may then retire the
+                header that it has read, so the header is left as it is.
+
+        Raises:
+            CommandError: The key has another type, or a read failed.
+        """
+        key, memory = self.key, self.memory
+        results = yield from key.open_with(reads)
+        self._check_watermark()
+        is_foreign = key.header.created > memory.created
+        if is_foreign and not passes.has_just_had_long_pass(memory, key.now_ms):
+            yield from self._take_over(is_probe)
+        if not memory.is_counted:
+            yield from self._await_count(is_probe)
+        elif memory.passing is None and passes.is_pass_due(memory, key.now_ms):
+            was_idle = key.now_ms - memory.passed_ms > 2 * passes.interval_ms(memory)
+            should_wait = was_idle or memory.is_suspect
+            passes.start_pass(self.session, key.key, memory)
+            if should_wait:
+                yield from self._await_pass()
+        return results
+
+    def require_counted(self) -> None:
+        """Raise CommandError unless the memory covers the whole list."""
+        if not self.memory.is_counted:
+            raise CommandError(STILL_COUNTING, "TRYAGAIN")
+
+    def _check_watermark(self) -> None:
+        memory, watermark, generation = self.memory, self.key.watermark, generation_of(self.session)
+        if (generation, watermark) == (memory.generation, memory.watermark):
+            return
+        is_foreign = self.key.header.created > memory.created
+        is_quiet = not (is_foreign or memory.in_flight or memory.passing)
+        if generation != memory.generation:
+            memory.invalidate()
+            memory.clear()
+            memory.created = memory.retired = 0  # A restore can bring back an older header.
+        elif is_quiet and watermark > max(memory.watermark, memory.newest):
+            memory.clear()  # A delete or an expiry has removed every item.
+        else:
+            memory.invalidate()
+        memory.generation, memory.watermark = generation, watermark
+
+    def _take_over(self, is_probe: bool) -> Steps[None]:
+        """Count the list again, and make the previous home do so if it ever returns."""
+        key, memory = self.key, self.memory
+        if memory.is_counted:
+            memory.invalidate()
+        if not key.has_type:
+            memory.created = key.header.created  # Another home would have to create the key.
+        elif not is_probe:
+            memory.created = key.header.created + self.host.random.randint(1, _MARK_TICKS)
+            key.header = key.header._replace(created=memory.created)
+            write = header_write(self.session, key.key, key.header)
+            with suppress(CommandError):  # The previous home then relies on its passes.
+                yield from execute(write._replace(generation=memory.generation))
+
+    def _await_count(self, is_probe: bool) -> Steps[None]:
+        memory = self.memory
+        ends_ms = self.host.wall_ms() + self.host.limits.timeout_ms // 2
+        while not memory.is_counted and not (is_probe and memory.has_found_item):
+            passes.start_pass(self.session, self.key.key, memory)
+            yield from self._await_pass()
+            if memory.pass_error is not None and not memory.is_counted:
+                raise memory.pass_error
+            if self.host.wall_ms() >= ends_ms:
+                return
+
+    def _await_pass(self) -> Steps[None]:
+        if self.memory.passing is not None:
+            yield from wait(_await_briefly(self.memory.passing))
+
+    # ---- reading ---------------------------------------------------------------------------
+
+    @contextmanager
+    def walk(self, is_reverse: bool, start: bytes = FIRST) -> Iterator[Walk]:
+        """Return a walk over the items that the list has now, from its right end or `start`."""
+        with self.memory.watch() as watch:
+            yield Walk(self, watch, is_reverse, start)
+
+    def route(self, index: int, left: int, right: int) -> Steps[Route]:
+        """Return the shortest walk to some consecutive items.
+
+        Args:
+            index: That of the first item. A negative one counts from the right end.
+            left: The number of items before them.
+            right: The number of items behind them.
+        """
+        if min(left, right) >= SCANNED_MEMBERS:
+            with self.memory.watch() as watch:
+                answer = yield from Inquiry(self.key, Question(position=index)).ask()
+            if answer is not None and answer.place is not None:
+                # Items that the home has missed must not shift only the indexes in the middle.
+                if abs(answer.total - self.memory.length) <= len(watch.changed):
+                    return Route(False, answer.place, 0)
+                self.memory.is_suspect = True
+        return Route(right < left, FIRST, min(left, right))
+
+    def turn(self) -> AbstractContextManager[asyncio.Event]:
+        """Join the commands that choose items to remove, which do so one at a time."""
+        return self.host.key_queues.join((self.session.keyspace, self.key.key, FIRST))
+
+    # ---- writing ---------------------------------------------------------------------------
+
+    def new_stamps(self, count: int) -> range:
+        """Return timestamps for positions that lie beyond both ends of the list."""
+        first = max(self.key.stamp, self.memory.newest + 1)
+        self.memory.newest = first + count - 1
+        return range(first, first + count)
+
+    def push(self, items: Sequence[bytes], is_right: bool) -> Steps[int]:
+        """Add items at one end, and return the list's length.
+
+        Raises:
+            CommandError: A write failed.
+        """
+        memory, stamps, random = self.memory, self.new_stamps(len(items)), self.host.random
+        # Concurrent pushes can end in any order, so the length is fixed with the positions.
+        memory.pushing += len(items)
+        length, done = memory.length + memory.pushing, 0
+        try:
+            while some := stamps[done : done + REQUESTS_PER_STEP]:
+                names = [list_entries.position(stamp, is_right, random) for stamp in some]
+                named = dict(zip(names, items[done : done + len(some)], strict=True))
+                yield from self.add(named, is_pushed=True)
+                memory.pushing -= len(some)
+                done += len(some)
+        except CommandError as error:
+            if not done:
+                raise
+            text = f"only the first {done:,} items are confirmed: {error}"
+            raise CommandError(text, "UNCERTAIN") from None
+        finally:
+            memory.pushing -= len(items) - done
+        return length
+
+    def add(self, items: dict[bytes, bytes], *, is_pushed: bool = False) -> Steps[None]:
+        """Store new items under their names.
+
+        Raises:
+            CommandError: A write failed.
+        """
+        with self.adding(list(items), is_pushed=is_pushed):
+            yield from self.create()
+            yield from self.key.write(
+                {name: list_entries.stored(item) for name, item in items.items()}
+            )
+
+    @contextmanager
+    def adding(self, names: list[bytes], *, is_pushed: bool = False) -> Iterator[None]:
+        """Count items once the block has written them, and wake the commands that wait for one."""
+        memory, stamp = self.memory, self.key.stamp
+        for name in names:
+            memory.begin_add(name)
+        try:
+            yield
+        except BaseException:
+            for name in names:
+                memory.end_as_unknown(name)
+            raise
+        for name in names:
+            memory.end_as_item(name, is_pushed=is_pushed)
+        memory.newest = max(memory.newest, self.key.stamp)
+        memory.is_suspect |= stamp <= memory.watermark  # The list was deleted meanwhile.
+        announce(self.session, self.key.key)
+
+    def create(self) -> Steps[None]:
+        """Give the header its type, unless it has it. This must precede the write of an item."""
+        key, memory = self.key, self.memory
+        if key.has_type and key.header.created <= memory.retired:
+            key.header, key.has_type = key.header.retire(key.stamp, key.now_ms), False
+        if key.has_type:
+            return
+        if key.stamp <= memory.retired:
+            key.stamp_after(memory.retired)
+        if key.header.created <= memory.created:
+            memory.created = max(memory.created, key.stamp)
+        yield from key.create()
+
+    def after_removal(self) -> Steps[None]:
+        """Remove the key's expiry if its last item is gone, as a new list must not inherit it."""
+        key, memory = self.key, self.memory
+        if key.has_type and key.header.expiry and not (memory.length or memory.in_flight):
+            memory.retired = max(key.header.created, memory.created)
+            header = key.header._replace(created=memory.retired)
+            with suppress(CommandError):  # The next push removes the expiry then.
+                yield from retire(self.session, key.key, header, key.now_ms)
+
+
+class Walk:
+    """Reads the stretches of a list in order, and shortens those whose ends hold no item."""
+
+    def __init__(self, home: HomeList, watch: Watch, is_reverse: bool, start: bytes) -> None:
+        self._home, self._watch, self._is_reverse = home, watch, is_reverse
+        self._place = LAST if is_reverse else start
+        """The bound up to which the items have been returned."""
+        self._span: Span | None = None
+        self._cursor = b""
+
+    def next(self, wanted: int) -> Steps[list[Member]]:
+        """Return about `wanted` further items. It returns none only at the end of the list.
+
+        Raises:
+            CommandError: A read failed.
+        """
+        home, memory, limit = self._home, self._home.memory, max(1, min(wanted, PAGE_KEYS))
+        while True:
+            is_after_gap = not self._cursor
+            if self._span is None or not self._cursor:
+                if (stretch := memory.stretches.beyond(self._place, self._is_reverse)) is None:
+                    return []
+                self._span = Span(FIRST, *stretch, self._is_reverse)
+                self._place = stretch[self._is_reverse]
+            span, items, began_ms = self._span, list[Member](), home.host.wall_ms()
+            while not items:
+                members, self._cursor = yield from home.key.page(span, limit, self._cursor)
+                items = passes.items_among(home.session, memory, members, self._watch)
+                if items or not self._cursor:
+                    break
+                is_after_gap, limit = True, max(limit, min(4 * limit, passes.PAGE_ITEMS))
+            if items:
+                if is_after_gap:
+                    self._cut_to(self._edges(items[0].name)[0])
+                if home.host.wall_ms() - began_ms > _SLOW_PAGE_MS + len(items):
+                    self._cut_widest_gap(items)
+                self._place = self._edges(items[-1].name)[1]
+            if not self._cursor:
+                self._cut_to(span.start if self._is_reverse else span.end)
+            if items:
+                return items
+
+    def cut_through(self, name: bytes) -> None:
+        """Note that every item from the walk's beginning up to this one is being removed."""
+        bounds = (name, LAST) if self._is_reverse else (FIRST, after(name))
+        self._home.memory.cut(*bounds, self._watch)
+
+    def forget(self, names: Sequence[bytes]) -> None:
+        """Stop skipping items that the walk's own command has deleted, which bounds its memory."""
+        for name in names:
+            self._watch.changed.pop(name, None)
+
+    def _edges(self, name: bytes) -> tuple[bytes, bytes]:
+        """Return the bounds before and behind an item, in the direction of the walk."""
+        return (after(name), name) if self._is_reverse else (name, after(name))
+
+    def _cut_to(self, bound: bytes) -> None:
+        self._home.memory.cut(min(self._place, bound), max(self._place, bound), self._watch)
+        self._place = bound
+
+    def _cut_widest_gap(self, items: list[Member]) -> None:
+        if pairs := list(pairwise(sorted([each.name for each in items]))):
+            left, right = max(pairs, key=lambda pair: offset_of(pair[1]) - offset_of(pair[0]))
+            self._home.memory.cut(after(left), right, self._watch)
+
+
+async def _await_briefly(event: asyncio.Event) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(event.wait(), _PASS_POLL_S)

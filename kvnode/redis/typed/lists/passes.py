@@ -1,0 +1,131 @@
+"""The pass over a whole list, which counts its items and finds those that the home has missed.
+
+Such items have come through hints, a restore or another home. Commands go on during a pass, unless
+the memory is new or invalid.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import groupby
+
+from kvnode.redis.procedures.steps import Steps, sleep
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.list_entries import FIRST, LAST, after, claim_in, offset_of
+from kvnode.redis.state.list_memory import ListMemory, Watch
+from kvnode.redis.state.session import Session
+from kvnode.redis.typed.keys import Member, Span, TypedKey
+from kvproto.timestamps import ms_of_hlc
+from kvproto.typed_keys import KeyType
+
+PAGE_ITEMS = 128
+"""The items in one page of a pass. The core does not throttle pages of up to this size."""
+_INTERVAL_MIN_MS, _INTERVAL_MAX_MS = 1_000, 600_000
+_REST_TIMES, _SUSPECT_REST_TIMES = 20, 4
+"""The time between two passes, as a multiple of the time that the last one took."""
+_ALL = Span(FIRST)
+
+
+def is_pass_due(memory: ListMemory, now_ms: int) -> bool:
+    """Return whether a list whose memory is valid should get another pass."""
+    rested_ms = abs(now_ms - memory.passed_ms)
+    if memory.is_suspect and rested_ms >= _SUSPECT_REST_TIMES * memory.pass_took_ms:
+        return True
+    return rested_ms >= interval_ms(memory)
+
+
+def interval_ms(memory: ListMemory) -> int:
+    """Return the usual time between two passes over a list that is in use."""
+    return min(max(_INTERVAL_MIN_MS, _REST_TIMES * memory.pass_took_ms), _INTERVAL_MAX_MS)
+
+
+def has_just_had_long_pass(memory: ListMemory, now_ms: int) -> bool:
+    """Return whether another pass now would keep a large list from serving commands."""
+    took_ms = memory.pass_took_ms
+    return took_ms > _INTERVAL_MIN_MS and now_ms < memory.passed_ms + _SUSPECT_REST_TIMES * took_ms
+
+
+def start_pass(session: Session, key: bytes, memory: ListMemory) -> None:
+    """Start a pass in the background, unless one is running."""
+    if memory.passing is None:
+        memory.passing = asyncio.Event()
+        session.host.spawn(_run(session, key, memory.passing))
+
+
+def items_among(
+    session: Session, memory: ListMemory, members: list[Member], watch: Watch
+) -> list[Member]:
+    """Return the items of a page that have not changed since its scan began. Note its claims."""
+    items = []
+    for member in members:
+        if member.name in watch.changed:
+            continue
+        if (claim := claim_in(member.value)) is None:
+            items.append(member)
+        elif member.name not in memory.claims:
+            due_ms = ms_of_hlc(member.timestamp) + session.host.limits.pop_in_doubt_ms
+            memory.note_claim(member.name, claim.command, due_ms)
+    return items
+
+
+def _run(session: Session, key: bytes, ended: asyncio.Event) -> Steps[None]:
+    host, began_ms = session.host, session.host.wall_ms()
+    with host.lists.use(session.keyspace, key) as memory:
+        memory.pass_error = None
+        try:
+            while not (yield from _count(session, key, memory)):
+                began_ms = host.wall_ms()
+        except CommandError as error:
+            memory.pass_error = error.with_traceback(None)
+        finally:
+            memory.passing, memory.passed_ms = None, host.wall_ms()
+            memory.pass_took_ms = max(0, memory.passed_ms - began_ms)
+            ended.set()
+
+
+def _count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
+    """Make one pass. Return False if the memory was invalidated before it ended."""
+    host, invalidations = session.host, memory.invalidations
+    memory.is_suspect = False
+    key = TypedKey(session, name, KeyType.LIST, writes=True)  # A push may be waiting for this.
+    with memory.watch() as watch:
+        began_ms, run_start = host.wall_ms(), None
+        page = yield from key.open_page(_ALL, PAGE_ITEMS)
+        while invalidations == memory.invalidations:
+            items = items_among(session, memory, page.members, watch)
+            run_start = _cover(memory, items, run_start)
+            if page.members or not page.cursor:
+                _count_to(watch, page.members[-1].name if page.cursor else LAST, len(items))
+            memory.has_found_item |= watch.count > 0
+            if not page.cursor:
+                memory.length, memory.is_counted = max(0, watch.count), True
+                memory.watermark = key.watermark
+                return True
+            if why := host.why_closed():
+                raise CommandError(why, "TRYAGAIN")
+            if memory.is_counted:
+                yield from sleep(min(1.0, max(0, host.wall_ms() - began_ms) / 1_000))
+            began_ms = host.wall_ms()
+            page = yield from key.page(_ALL, PAGE_ITEMS, page.cursor)
+    return False
+
+
+def _cover(memory: ListMemory, items: list[Member], run_start: bytes | None) -> bytes | None:
+    """Put items into stretches. Return the last name if the next page can continue its stretch."""
+    if not items:
+        return None
+    stamps = [max(each.timestamp, abs(offset_of(each.name))) for each in items]
+    memory.newest = max(memory.newest, *stamps)
+    known = [(each.name, memory.stretches.around(each.name) is not None) for each in items]
+    for is_known, group in groupby(known, key=lambda pair: pair[1]):
+        names = [name for name, _ in group]
+        if not is_known:
+            memory.stretches.cover(run_start or names[0], after(names[-1]))
+        run_start = None if is_known else names[-1]
+    return run_start
+
+
+def _count_to(watch: Watch, name: bytes, unchanged: int) -> None:
+    passed = [each for each in watch.changed if each <= name]
+    watch.count += unchanged + sum([watch.changed.pop(each) for each in passed])
+    watch.counted_to = name

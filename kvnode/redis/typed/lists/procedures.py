@@ -1,0 +1,379 @@
+"""The part of each list command that runs at the key's home.
+
+Numbers travel as decimal digits, and a flag as a byte string that is empty for false.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import wraps
+from typing import NamedTuple
+
+from kvnode.core.constants import PAGE_KEYS
+from kvnode.core.messages import Failure, Outcome
+from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute
+from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
+from kvnode.redis.state import list_entries
+from kvnode.redis.state.key_queues import await_turn
+from kvnode.redis.state.list_entries import item_in
+from kvnode.redis.state.session import Session
+from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
+from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, Member
+from kvnode.redis.typed.lists import claims
+from kvnode.redis.typed.lists.home import HomeList, Walk
+from kvnode.redis.typed.lists.passes import PAGE_ITEMS
+from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
+from kvproto.conditional import Verdict
+from kvproto.typed_keys import KeyType
+
+_Body = Callable[[HomeList, list[bytes]], Steps[Reply]]
+_ATTEMPTS_MAX = 8
+_FIRST_SEARCH_ITEMS = 16
+
+
+def _on_list(
+    *, writes: bool, repeatable: bool = False, needs_count: bool = True
+) -> Callable[[_Body], Procedure]:
+    """Return a decorator that makes a home procedure of a function of an opened list."""
+
+    def register(body: _Body) -> Procedure:
+        @wraps(body)
+        def procedure(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+            with session.host.lists.use(session.keyspace, key) as memory:
+                home = HomeList(session, key, memory, writes=writes)
+                yield from home.open()
+                if needs_count:
+                    yield from claims.resolve_claims(home)
+                    home.require_counted()
+                return (yield from body(home, arguments))
+
+        return home_procedure(reads=not writes, repeatable=repeatable)(procedure)
+
+    return register
+
+
+# ---- reading ---------------------------------------------------------------------------------
+
+
+@home_procedure(reads=True)
+def list_has_items(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Return 1 if the list has an item, and otherwise 0. Claims do not count.
+
+    The reply is None if the list has expired or was deleted since the caller read its watermark.
+    """
+    with session.host.lists.use(session.keyspace, key) as memory:
+        home = HomeList(session, key, memory, writes=True)
+        try:
+            yield from home.open(is_probe=True)
+        except WrongType:
+            return None
+        if home.key.watermark > int(arguments[0]):
+            return None
+        if not memory.is_counted and memory.has_found_item:
+            return 1
+        yield from claims.resolve_claims(home)
+        home.require_counted()
+        return None if memory.watermark > int(arguments[0]) else int(memory.length > 0)
+
+
+def _has_items(session: Session, key: bytes, watermark: int) -> Steps[bool]:
+    reply = yield from call_home(session, key, list_has_items, [b"%d" % watermark])
+    if reply is not None:
+        return bool(reply)
+    # A caller that took an expired list for an emptied one would retire it, and cancel its expiry.
+    return (yield from scan_for_member(session, key, KeyType.LIST, watermark, _is_item))
+
+
+def _is_item(value: bytes) -> bool:
+    return list_entries.claim_in(value) is None
+
+
+MEMBER_PROBES[KeyType.LIST] = _has_items
+
+
+@_on_list(writes=False)
+def list_length(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the number of items."""
+    yield []
+    return home.memory.length
+
+
+@_on_list(writes=False)
+def list_range(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the items from one index to another."""
+    start, stop = map(int, arguments)
+    left, count, right = _divide(home.memory.length, start, stop)
+    if not count:
+        return []
+    is_reverse, first, skip = yield from home.route(start, left, right)
+    # The whole list is read to its end, so that the reply does not depend on the length.
+    wanted = REPLY_MEMBERS_MAX + 1 if stop == -1 and not left else count
+    items: list[bytes] = []
+    size, most = 0, home.host.limits.client_bytes
+    with home.walk(is_reverse, first) as walk:
+        while len(items) < wanted:
+            if count > REPLY_MEMBERS_MAX or size > most:
+                break
+            if not (page := (yield from walk.next(skip + max(1, count - len(items)) + 1))):
+                break
+            fresh = [item_in(each.value) for each in page[skip : skip + wanted - len(items)]]
+            items += fresh
+            skip, size = max(0, skip - len(page)), size + sum(map(len, fresh))
+    if max(count, len(items)) > REPLY_MEMBERS_MAX or size > most:
+        limit = f"{REPLY_MEMBERS_MAX:,} items and {most:,} bytes"
+        raise CommandError(f"a reply has at most {limit}: read a shorter range")
+    return items[::-1] if is_reverse else items
+
+
+@_on_list(writes=False)
+def list_index(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the item at an index, or None."""
+    found = yield from _at(home, int(arguments[0]))
+    return None if found is None else item_in(found.value)
+
+
+@_on_list(writes=False)
+def list_find(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the indexes of an item. The other arguments are LPOS's rank, count and limit."""
+    value, (rank, count, most) = list_entries.stored(arguments[0]), map(int, arguments[1:])
+    length, skip, seen = home.memory.length, abs(rank) - 1, 0
+    indexes: list[int] = []
+    with home.walk(rank < 0) as walk:
+        while page := (yield from walk.next(max(_FIRST_SEARCH_ITEMS, 4 * seen))):
+            for item in page[: most - seen] if most else page:
+                if item.value == value and (skip := skip - 1) < 0:
+                    indexes.append(max(0, length - 1 - seen) if rank < 0 else seen)
+                    if len(indexes) == count:
+                        return indexes
+                seen += 1
+            if len(indexes) > REPLY_MEMBERS_MAX:
+                raise CommandError(f"a reply has at most {REPLY_MEMBERS_MAX:,} indexes: use COUNT")
+            if seen == most:
+                break
+    return indexes
+
+
+class _Parts(NamedTuple):
+    """The numbers of items before a range, in it and behind it."""
+
+    left: int
+    inside: int
+    right: int
+
+
+def _divide(length: int, start: int, stop: int) -> _Parts:
+    start = max(0, start + length if start < 0 else start)
+    stop = min(length - 1, stop + length if stop < 0 else stop)
+    if start > stop:
+        return _Parts(length, 0, 0)
+    return _Parts(start, stop - start + 1, length - 1 - stop)
+
+
+def _at(home: HomeList, index: int) -> Steps[Member | None]:
+    length = home.memory.length
+    if not -length <= index < length:
+        return None
+    left = index % length
+    is_reverse, first, skip = yield from home.route(index, left, length - 1 - left)
+    with home.walk(is_reverse, first) as walk:
+        while page := (yield from walk.next(skip + 1)):
+            if skip < len(page):
+                return page[skip]
+            skip -= len(page)
+    return None
+
+
+# ---- adding ----------------------------------------------------------------------------------
+
+
+@_on_list(writes=True, needs_count=False)
+def list_push(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Add items, and return the length. The flags are "at the right" and "only if it exists"."""
+    is_right, must_exist, *items = arguments
+    if must_exist:
+        home.require_counted()
+        if not home.memory.length:
+            return 0
+    return (yield from home.push(items, bool(is_right)))
+
+
+@_on_list(writes=True)
+def list_insert(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Add an item after, or else before, the first pivot. Return the length, or -1 without one."""
+    is_after, pivot, item = bool(arguments[0]), list_entries.stored(arguments[1]), arguments[2]
+    if not home.memory.length:
+        return 0
+    with home.turn() as turn:
+        yield from await_turn(turn)
+        if (neighbours := (yield from _gap(home, pivot, is_after))) is None:
+            return -1
+        left, right = neighbours
+        if not (left and right):
+            return (yield from home.push([item], is_right=not right))
+        name = list_entries.between(left, right, home.host.random)
+        try:
+            home.key.require_storable(name, b"")
+        except CommandError:
+            raise CommandError("too many items were inserted at this place in the list") from None
+        yield from home.add({name: item})
+    return home.memory.length
+
+
+def _gap(home: HomeList, pivot: bytes, is_after: bool) -> Steps[tuple[bytes, bytes] | None]:
+    """Return the names on both sides of the place to insert at. An end of the list is empty."""
+    previous, is_found = b"", False
+    with home.walk(False) as walk:
+        while page := (yield from walk.next(PAGE_KEYS if previous else PAGE_ITEMS)):
+            for item in page:
+                if is_found or (item.value == pivot and not is_after):
+                    return previous, item.name
+                previous, is_found = item.name, item.value == pivot
+    return (previous, b"") if is_found else None
+
+
+@_on_list(writes=True)
+def list_set(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Replace the item at an index."""
+    value = list_entries.stored(arguments[1])
+    with home.turn() as turn:
+        yield from await_turn(turn)
+        for _ in range(_ATTEMPTS_MAX):
+            if not home.memory.length:
+                raise CommandError("no such key")
+            if (item := (yield from _at(home, int(arguments[0])))) is None:
+                raise CommandError("index out of range")
+            call = claims.replacing(home.session, home.key.key, item.name, item.timestamp, value)
+            if (seen := (yield from execute(call))).verdict is Verdict.WON:
+                home.memory.newest = max(home.memory.newest, seen.version)
+                return None
+    raise CommandError("other commands kept changing the item, and it was not set", "TRYAGAIN")
+
+
+# ---- removing --------------------------------------------------------------------------------
+
+
+@_on_list(writes=True, repeatable=True)
+def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Claim items at one end. Return them, and the arguments that release their claims."""
+    command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
+    taken = yield from claims.earlier_claims(home, command, is_right)
+    taken = taken or (yield from claims.pop(home, command, is_right, count, None))
+    if taken:
+        yield from home.after_removal()
+    return [[each.claim.item for each in taken], claims.release_arguments(taken)]
+
+
+@_on_list(writes=True, repeatable=True, needs_count=False)
+def list_give_back(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Turn claims into items again, because their reply was never sent."""
+    for name, version in zip(arguments[::2], map(int, arguments[1::2]), strict=True):
+        yield from claims.give_back(home, name, version)
+    return None
+
+
+@_on_list(writes=True, repeatable=True)
+def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Claim an item at one end, and put it at one end of a list. Reply as `list_pop` does."""
+    command, is_right, key, is_to_right = arguments
+    taken = yield from claims.earlier_claims(home, command, bool(is_right))
+    if not taken and home.memory.length:
+        destination = yield from claims.destination_in(home, key, bool(is_to_right))
+        taken = yield from claims.pop(home, command, bool(is_right), 1, destination)
+    if not taken:
+        return [[], []]
+    del taken[1:]  # The other claims are from attempts that overlapped, and become due later.
+    try:
+        yield from claims.deliver(home, taken[0])
+    except CommandError as error:
+        text = f"the item has left its list, and will reach the other one later: {error}"
+        raise CommandError(text, "UNCERTAIN") from None
+    yield from home.after_removal()
+    return [[taken[0].claim.item], claims.release_arguments(taken)]
+
+
+@_on_list(writes=True)
+def list_remove(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Remove copies of an item as LREM does, and return their number."""
+    count, value, removed = int(arguments[0]), list_entries.stored(arguments[1]), 0
+    most = abs(count) or math.inf
+    wanted = int(min(most + _FIRST_SEARCH_ITEMS, PAGE_ITEMS))
+    try:
+        with home.turn() as turn:
+            yield from await_turn(turn)
+            with home.walk(count < 0) as walk:
+                while removed < most and (page := (yield from walk.next(wanted))):
+                    matches, wanted = [each for each in page if each.value == value], 4 * wanted
+                    while matches and (room := int(min(most - removed, REQUESTS_PER_STEP))):
+                        removed += yield from _delete_if_unchanged(home, walk, matches[:room])
+                        del matches[:room]
+    except CommandError as error:
+        raise _partial(error, removed) from None
+    if removed:
+        yield from home.after_removal()
+    return removed
+
+
+def _delete_if_unchanged(home: HomeList, walk: Walk, items: list[Member]) -> Steps[int]:
+    memory, key, removed, errors = home.memory, home.key.key, 0, []
+    for item in items:
+        memory.begin_removal(item.name)
+    results = yield [claims.replacing(home.session, key, e.name, e.timestamp, None) for e in items]
+    for item, result in zip(items, results, strict=True):
+        if isinstance(result, Failure):
+            errors.append(error_of(result))
+        if isinstance(result, Failure) and result.outcome is not Outcome.UNCERTAIN:
+            memory.end_as_item(item.name)
+        elif isinstance(result, Failure) or result.verdict is not Verdict.WON:
+            memory.end_as_unknown(item.name)
+        else:
+            memory.end_as_gone(item.name)
+            walk.forget([item.name])
+            removed += 1
+    if errors:
+        raise _partial(max(errors, key=lambda error: error.code == "UNCERTAIN"), removed)
+    return removed
+
+
+@_on_list(writes=True)
+def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Remove the items outside a range of indexes."""
+    removed = 0
+    try:
+        with home.turn() as turn:
+            yield from await_turn(turn)
+            parts = _divide(home.memory.length, *map(int, arguments))
+            with home.walk(False) as from_left, home.walk(True) as from_right:
+                for walk, count in ((from_left, parts.left), (from_right, parts.right)):
+                    end = removed + count
+                    while (wanted := min(end - removed, REQUESTS_PER_STEP)) and (
+                        names := [each.name for each in (yield from walk.next(wanted))[:wanted]]
+                    ):
+                        yield from _delete(home, names)
+                        walk.cut_through(names[-1])
+                        from_left.forget(names)
+                        from_right.forget(names)
+                        removed += len(names)
+    except CommandError as error:
+        raise _partial(error, removed) from None
+    if removed:
+        yield from home.after_removal()
+    return None
+
+
+def _delete(home: HomeList, names: list[bytes]) -> Steps[None]:
+    for name in names:
+        home.memory.begin_removal(name)
+    end = home.memory.end_as_unknown
+    try:
+        yield from home.key.write(dict.fromkeys(names))
+        end = home.memory.end_as_gone
+    finally:
+        for name in names:
+            end(name)
+
+
+def _partial(error: CommandError, removed: int) -> CommandError:
+    if not removed or error.code == "UNCERTAIN":
+        return error
+    return CommandError(f"the command has removed only some of the items: {error}", "UNCERTAIN")

@@ -1,0 +1,146 @@
+"""Gets the sizes and ranks of large keys from the replicas' summaries (kvnode.core.summaries).
+
+Invariants:
+- An answer is used only if r proven replicas have given it, with the same fingerprint, since the
+  command began. It therefore reflects the same acknowledged writes as a quorum scan.
+- A command that gets no answer scans, so a missing summary costs only time.
+- A key whose stored members fit into one page of `SCANNED_MEMBERS` gets no summaries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from kvnode.core.features import FeatureLevel
+from kvnode.core.keys import encode_key
+from kvnode.core.summaries.summary import Answer, PlaceOf, Question
+from kvnode.redis.procedures.steps import Steps, sleep
+from kvnode.redis.protocol.replies import Reply
+from kvnode.redis.state.list_entries import claim_in
+from kvnode.redis.state.session import Session
+from kvnode.redis.typed.homes import call_replica, home_procedure, replicas_of
+from kvnode.redis.typed.keys import Span, TypedKey
+from kvproto.typed_keys import MEMBER_MARK, KeyType
+
+SCANNED_MEMBERS = 128
+"""A command counts or skips fewer members than this without having summaries built."""
+SIZE: Final = Question()
+"""Requests the number of all members, for which a summary needs no order."""
+_UNTIL: Final = "until the key has a [summary](../data-types.md#sizes-and-ranks)."
+SIZE_COST: Final = f"Its time grows with its result {_UNTIL}"
+SKIP_COST: Final = f"Its time grows with the number of members that it skips {_UNTIL}"
+"""These two sentences are for the command reference."""
+_PAUSES_S: Final = (0, 0.001, 0.004, 0.016)
+"""The pause before each round of requests. Replicas differ while a write is on its way to some."""
+_TIMEOUT_S = 0.25
+PLACES: Final[dict[int, PlaceOf]] = {
+    KeyType.HASH: lambda name, _: name,
+    KeyType.SET: lambda name, _: name,
+    KeyType.LIST: lambda name, value: name if claim_in(value) is None else None,
+    KeyType.STREAM: lambda name, _: None if name == KeyType.STREAM.letter else name,
+}
+"""The order of each type's members. Nodes compare places, so these must not change.
+
+kvnode.redis.typed.zsets.reads adds the order of sorted sets.
+"""
+
+
+class Inquiry:
+    """One question about an opened key, whose answer saves a command the rest of a scan."""
+
+    def __init__(self, key: TypedKey, question: Question) -> None:
+        self._key, self._question = key, question
+        self._pages = 0
+
+    def before_scan(self) -> Steps[Answer | None]:
+        """Return the answer if this node's own summary shows that the key is large."""
+        key, summaries = self._key, self._key.session.host.node.background.summaries
+        if not summaries.has(_prefix(key.session, key.key, key.key_type.letter), key.watermark):
+            return None
+        return (yield from self.ask())
+
+    def after_page(self) -> Steps[Answer | None]:
+        """Return the answer to a scan that needs a further page. It tries ever more rarely."""
+        self._pages += 1
+        return (yield from self.ask()) if self._pages.bit_count() == 1 else None
+
+    def ask(self) -> Steps[Answer | None]:
+        """Return the answer on which r replicas agree, or None. Missing summaries get built."""
+        session = self._key.session
+        node, totals = session.host.node, session.host.totals
+        topology = node.topology
+        if (keyspace := topology.keyspace(session.keyspace)) is None:
+            return None
+        replicas = [
+            each
+            for each in replicas_of(topology, session.keyspace, self._key.key)
+            if node.coordinator.is_healthy(each)
+            and node.peer_levels.supports(each, FeatureLevel.SUMMARIES)
+        ]
+        replicas.sort(key=lambda each: each != node.number)
+        answer = yield from self._agreed(replicas, keyspace.r)
+        if answer is None or node.topology.epoch != topology.epoch:
+            totals.summary_misses += 1
+            return None
+        totals.summary_hits += 1
+        return answer
+
+    def _agreed(self, replicas: Sequence[int], r: int) -> Steps[Answer | None]:
+        key, (start, end, position) = self._key, self._question
+        arguments = [key.key_type.letter, b"%d" % key.watermark, start, end]
+        arguments.append(b"" if position is None else b"%d" % position)
+        supporters: dict[Answer, set[int]] = {}
+        for pause_s in _PAUSES_S:
+            if len(replicas) < r:
+                break
+            if pause_s:
+                yield from sleep(pause_s)
+            asked, replicas = replicas, []
+            for node in asked:
+                reply: Any = yield from call_replica(
+                    key.session, node, key.key, summary_answer, arguments, _TIMEOUT_S
+                )
+                if reply is not None:
+                    replicas.append(node)
+                    supporters.setdefault(answer := Answer(*reply), set()).add(node)
+                    if len(supporters[answer]) >= r:
+                        return answer
+        return None
+
+    def count(self, span: Span, counted: int = 0) -> Steps[int]:
+        """Add the members of a span to `counted`, unless the summaries answer first."""
+        limit, cursor = max(1, SCANNED_MEMBERS - counted), b""
+        while True:
+            found, cursor = yield from self._key.count_page(span, limit, cursor)
+            counted, limit = counted + found, 0
+            if not cursor:
+                return counted
+            if answer := (yield from self.after_page()):
+                return answer.total
+
+
+def count_members(key: TypedKey, span: Span, question: Question = SIZE) -> Steps[int]:
+    """Return the number of members in a span of an opened key. `question` requests the same."""
+    inquiry = Inquiry(key, question)
+    if answer := (yield from inquiry.before_scan()):
+        return answer.total
+    return (yield from inquiry.count(span))
+
+
+@home_procedure(reads=True)
+def summary_answer(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Return this replica's `Answer` as a list, or None."""
+    letter, watermark, start, end, position = arguments
+    question = Question(start, end, int(position) if position else None)
+    answer = session.host.node.background.summaries.answer(
+        _prefix(session, key, letter), int(watermark), PLACES[letter[0]], question
+    )
+    yield []
+    return None if answer is None else [answer.fingerprint, answer.total, answer.place]
+
+
+def _prefix(session: Session, key: bytes, letter: bytes) -> bytes:
+    keyspace = session.host.node.topology.keyspace(session.keyspace)
+    generation = 0 if keyspace is None else keyspace.generation
+    return encode_key(session.keyspace, key, MEMBER_MARK + letter, generation=generation)

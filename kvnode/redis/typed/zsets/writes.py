@@ -1,0 +1,225 @@
+"""Adds, moves and removes the members of a sorted set, together with their index entries.
+
+Invariants:
+- A member's index entry is acknowledged before the member is written, so a command that fails
+  leaves at most an index entry too many, which readers skip.
+- An index entry is deleted only after, and with the timestamp of, a version of its member that has
+  another score or none. If the member later gets that score again, its new index entry wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from kvnode.core.messages import Failure
+from kvnode.redis.procedures.steps import Steps, as_node, error_of, write_all
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.session import Session
+from kvnode.redis.typed.blocking import announce
+from kvnode.redis.typed.keys import MEMBERS_PER_STEP, TypedKey
+from kvnode.redis.typed.member_writes import after_write, in_groups
+from kvnode.redis.typed.zsets.bounds import BOUNDS, is_narrowing_due, narrow, widening
+from kvnode.redis.typed.zsets.layout import (
+    Scored,
+    entry_of,
+    member_name,
+    score_in,
+    scored,
+)
+from kvnode.redis.typed.zsets.reads import IndexReader, Selection
+from kvnode.redis.values.access import for_writer
+from kvnode.redis.values.stored import Update
+from kvnode.runtime.clients.requests import Request
+from kvproto.expiry import NEVER
+from kvproto.typed_keys import KeyType
+
+Rescore = Callable[[float | None], float | None]
+"""Gets a member's score, or None if it is absent, and returns the score that it should have."""
+
+
+def require_storable(session: Session, name: bytes, members: Iterable[bytes]) -> None:
+    """Raise CommandError if a member is too large. Call this before a command's first write."""
+    longest = Scored(0, max(members, key=len))
+    TypedKey(session, name, KeyType.SORTED_SET).require_storable(b"", longest.value)
+
+
+def add(session: Session, name: bytes, scores: Mapping[bytes, float]) -> Steps[list[float | None]]:
+    """Give members their scores with plain writes, and return the scores that they had.
+
+    Raises:
+        CommandError: The key has another type, or a request failed.
+    """
+
+    def write(group: Sequence[bytes]) -> Steps[list[float | None]]:
+        key = TypedKey(session, name, KeyType.SORTED_SET, writes=True)
+        # A member that seems to need no change is written too, because a hint may hold another.
+        values = {member_name(each): Scored(scores[each], each).value for each in group}
+        found = yield from key.open(list(values))
+        yield from key.create()
+        stamp, entries = key.stamp, [entry_of(*pair) for pair in values.items()]
+        further = yield from _write_in_order(key, entries, values, stamp)
+        announce(session, name)
+        old = [each and entry_of(each.name, each.value) for each in found]
+        stale = [each for each, new in zip(old, entries, strict=True) if each and each != new]
+        yield from _finish(further + [key.writing(each, None, stamp) for each in stale])
+        return [None if each is None else score_in(each.value) for each in found]
+
+    return [score for group in (yield from in_groups(list(scores), write)) for score in group]
+
+
+def remove(session: Session, name: bytes, members: Sequence[bytes]) -> Steps[int]:
+    """Remove distinct members with plain writes, and return how many of them the set had.
+
+    Raises:
+        CommandError: The key has another type, or a request failed.
+    """
+    key = TypedKey(session, name, KeyType.SORTED_SET)
+    entries: list[bytes] = []
+
+    def write(group: Sequence[bytes]) -> Steps[int]:
+        nonlocal key, entries
+        key = TypedKey(session, name, KeyType.SORTED_SET, writes=True)
+        names = [member_name(each) for each in group]
+        found = [scored(each).entry for each in (yield from key.open(names)) if each]
+        yield from _delete(key, names, found)
+        entries = found or entries
+        return len(found)
+
+    if removed := sum((yield from in_groups(members, write))):
+        yield from after_removal(key, removed, max(entries), is_from_top=False)
+    return removed
+
+
+def remove_selected(reader: IndexReader, selection: Selection) -> Steps[int]:
+    """Remove any number of members with plain writes, and return that number.
+
+    Args:
+        reader: Opened for writing.
+        selection: The members.
+
+    Raises:
+        CommandError: A request failed.
+    """
+    session, name, interval = reader.key.session, reader.key.key, selection.interval
+
+    def remove_some(reader: IndexReader, rest: Selection) -> Steps[list[Scored]]:
+        limit = MEMBERS_PER_STEP if rest.limit is None else min(rest.limit, MEMBERS_PER_STEP)
+        found = yield from reader.select(Selection(rest.interval, rest.offset, limit))
+        names = [member_name(each.member) for each in found]
+        yield from _delete(reader.key, names, [each.entry for each in found])
+        return found
+
+    if not (found := (yield from remove_some(reader, selection))):
+        return 0
+    removed, last = len(found), found[-1]
+    while len(found) == MEMBERS_PER_STEP and removed != selection.limit:
+        with after_write(f"only the first {removed:,} removals are confirmed"):
+            reader = IndexReader(session, name, writes=True)
+            yield from reader.open()
+            limit = selection.limit and selection.limit - removed
+            found = yield from remove_some(reader, Selection(interval.after(last), 0, limit))
+        removed, last = removed + len(found), found[-1] if found else last
+    yield from after_removal(reader.key, removed, last.entry, is_from_top=interval.is_reverse)
+    return removed
+
+
+def rescore(
+    key: TypedKey, member: bytes, decide: Rescore
+) -> Steps[tuple[float | None, float | None]]:
+    """Change or remove one member by a conditional write. Return its scores before and after.
+
+    Args:
+        key: Opened for writing.
+        member: The member.
+        decide: It runs again after a conflict.
+
+    Raises:
+        CommandError: `decide` raised it, the write failed, or its outcome is unknown.
+    """
+    name, versions = member_name(member), list[int]()
+    before = after = None
+    written: dict[bytes, None] = {}
+
+    def plan(stored: bytes | None) -> Steps[Update | None]:
+        nonlocal before, after
+        before = None if stored is None else score_in(stored)
+        if (after := decide(before)) == before:
+            return None
+        if after is None:
+            return Update(None)
+        value = Scored(after, member).value
+        yield from key.create()
+        key.stamp_after(key.stamp)
+        written[entry := entry_of(name, value)] = None
+        yield from write_all([key.writing(entry, b"", key.stamp)])
+        return Update(value, NEVER)
+
+    if not (yield from key.rewrite(name, plan, versions.append)):
+        return before, after
+    # Paxos has chosen the member's timestamp. Its index entry must get that one too, or a delete
+    # with a timestamp between the two would remove only the index entry.
+    stamp = versions[0] if versions else key.stamp
+    if before is not None:
+        written[Scored(before, member).entry] = None
+    writes: list[Request] = []
+    if after is not None:
+        del written[entry := Scored(after, member).entry]
+        with after_write("the member was stored, but its index entry is not confirmed"):
+            writes = yield from _write_and_read_bounds(key, {entry: b""}, stamp, [entry])
+        announce(key.session, key.key)
+    yield from _finish(writes + [key.writing(each, None, stamp) for each in written])
+    return before, after
+
+
+def after_removal(key: TypedKey, removed: int, last: bytes, *, is_from_top: bool) -> Steps[None]:
+    """Tidy up after members were removed. `last` is the index entry of the innermost one."""
+    yield from key.after_removal()
+    if is_narrowing_due(key, removed):
+        with suppress(CommandError):  # The removal has succeeded, and bounds only save time.
+            yield from as_node(narrow(key, last, is_from_top=is_from_top))
+
+
+def _write_in_order(
+    key: TypedKey, entries: list[bytes], values: Mapping[bytes, bytes], stamp: int
+) -> Steps[list[Request]]:
+    """Write index entries and then their members. Return any write that the bounds need."""
+    yield from write_all([key.writing(each, b"", stamp) for each in entries])
+    return (yield from _write_and_read_bounds(key, values, stamp, entries))
+
+
+def _write_and_read_bounds(
+    key: TypedKey, values: Mapping[bytes, bytes], stamp: int, entries: list[bytes]
+) -> Steps[list[Request]]:
+    """Store entries, and return the write that deletes the bounds if they exclude `entries`."""
+    writes = [key.writing(name, value, stamp) for name, value in values.items()]
+    # The caller has opened the key for writing, but need not have the right to read it.
+    step = _try([*writes, *key.reads([BOUNDS])])
+    *results, bounds = yield from for_writer(key.session, (key.key,), step)
+    if failures := [each for each in results if type(each) is Failure]:
+        error = error_of(max(failures, key=lambda failure: failure.outcome))
+        if len(failures) == len(results):
+            raise error
+        raise CommandError(f"not all members are confirmed: {error}", "UNCERTAIN")
+    if type(bounds) is Failure:
+        return [key.writing(BOUNDS, None, stamp)]
+    return widening(key, bounds, entries)
+
+
+def _delete(key: TypedKey, names: list[bytes], entries: list[bytes]) -> Steps[None]:
+    stamp = key.stamp
+    yield from write_all([key.writing(each, None, stamp) for each in names])
+    yield from _finish([key.writing(each, None, stamp) for each in entries])
+
+
+def _finish(deletes: list[Request]) -> Steps[None]:
+    """Delete what a change has made obsolete. The change has taken effect even if this fails."""
+    if deletes:
+        yield deletes
+
+
+def _try(requests: list[Request]) -> Steps[list[Any]]:
+    """Run requests, and return their results or failures."""
+    responses: list[Any] = yield requests
+    return responses

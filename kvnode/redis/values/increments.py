@@ -1,0 +1,84 @@
+"""Adds to a counter, which is a key or a field of a hash, within Redis's range of 64 bits."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.writes.increment import Increment
+from kvnode.redis.procedures.steps import Steps, error_of, execute
+from kvnode.redis.protocol.arguments import INT64_MAX, INT64_MIN, NOT_AN_INTEGER, integer
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.session import Session
+from kvnode.redis.values.rewrites import Target
+from kvnode.runtime.clients.requests import Read, Write, WriteResult
+from kvproto.counter_writers import TOTAL_MAX
+from kvproto.expiry import NEVER
+
+FIELD_IS_NO_INTEGER: Final = "hash value is not an integer"
+_OVERFLOW = "increment or decrement would overflow"
+
+
+def add(session: Session, target: Target, amount: int) -> Steps[int]:
+    """Add to a counter, and return its new value.
+
+    Raises:
+        CommandError: The value is no integer, the sum would overflow, or the write failed.
+    """
+    if abs(amount) > TOTAL_MAX:
+        return (yield from _add_in_steps(session, target, amount))
+    result: WriteResult | Failure
+    (result,) = yield [_increment(session, target, amount)]
+    if isinstance(result, Failure):
+        if result.code is ErrorCode.INVALID_REQUEST and result.outcome is Outcome.NOT_APPLIED:
+            yield from _read_integer(session, target)  # Clients expect Redis's error for this.
+        raise error_of(result)
+    number = int(result.number)
+    was_in_range = INT64_MIN <= number - amount <= INT64_MAX
+    if was_in_range and INT64_MIN <= number <= INT64_MAX:
+        return number
+    # A counter has no limit of its own, because no node knows its sum before it adds to it.
+    (result,) = yield [_increment(session, target, -amount)]
+    if isinstance(result, Failure):
+        text = f"the counter has left the 64-bit range, and undoing that failed: {result.message}"
+        raise CommandError(text, "UNCERTAIN")
+    raise CommandError(_OVERFLOW if was_in_range else _no_integer(target))
+
+
+def require_room(number: int, amount: int) -> None:
+    """Raise CommandError if a sum would overflow."""
+    if not INT64_MIN <= number + amount <= INT64_MAX:
+        raise CommandError(_OVERFLOW)
+
+
+def _increment(session: Session, target: Target, amount: int) -> Write:
+    if target.member:  # Only the header of a hash takes the keyspace's default TTL.
+        return Write(session.keyspace, target.member, Increment(b"%d" % amount, NEVER), target.key)
+    return Write(session.keyspace, target.key, Increment(b"%d" % amount))
+
+
+def _add_in_steps(session: Session, target: Target, amount: int) -> Steps[int]:
+    """Add an amount that is too large for one increment."""
+    require_room((yield from _read_integer(session, target)), amount)
+    left, number = amount, 0
+    while left:
+        step = max(-TOTAL_MAX, min(left, TOTAL_MAX))
+        try:
+            number = yield from add(session, target, step)
+        except CommandError as error:
+            if left == amount:
+                raise
+            text = f"only {amount - left:,} of {amount:,} is known to have been added: {error}"
+            raise CommandError(text, "UNCERTAIN") from None
+        left -= step
+    return number
+
+
+def _read_integer(session: Session, target: Target) -> Steps[int]:
+    """Return the value, or 0 if it is absent. Raise CommandError if it is not an integer."""
+    value = (yield from execute(Read(session.keyspace, *target.address))).value
+    return 0 if value is None else integer(value, _no_integer(target))
+
+
+def _no_integer(target: Target) -> str:
+    return FIELD_IS_NO_INTEGER if target.member else NOT_AN_INTEGER

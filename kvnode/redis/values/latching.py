@@ -1,0 +1,127 @@
+"""The steps by which commands take and release latches (kvnode.core.latches).
+
+The outermost wave of a session owns all latches that are taken during it, and releases them when it
+ends. The commands inside a transaction or a script therefore find most of theirs taken already.
+
+Invariants:
+- No latch is held while the node waits for a client, or while a command is blocked.
+- A session that holds latches waits only briefly for further ones, because that can deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from kvnode.core.latches.requester import Wanted
+from kvnode.core.latches.table import Modes
+from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.session import Session
+from kvnode.redis.values.leases import lease_ms
+
+LATE_WAIT_MS = 2_000
+"""How long a script that has written waits for an undeclared key, before it assumes a deadlock and
+goes on without the latch.
+"""
+
+
+def take_latches(session: Session, wanted: Wanted) -> Steps[None]:
+    """Take those of the latches that the session has not requested yet.
+
+    Raises:
+        CommandError: The session's first latches stayed busy for too long.
+    """
+    if session.latches.holds:
+        is_granted = yield from request_latches(session, wanted, LATE_WAIT_MS)
+        session.host.totals.skipped_latches += not is_granted
+    elif not (yield from request_latches(session, wanted, longest_wait_ms(session))):
+        release_latches(session)
+        raise contended()
+
+
+def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[bool]:
+    """Add latches to those of the session, and return whether they were granted in time."""
+    held = session.latches
+    if held.holds:
+        wanted = {
+            keyspace: {name: mode for name, mode in modes.items() if name not in held.names}
+            for keyspace, modes in wanted.items()
+        }
+    if not any(wanted.values()):
+        return True
+    hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds))
+    held.holds.append(hold)
+    held.names.update(*wanted.values())
+    if not hold.is_granted:
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+        hold.on_granted = wake = partial(_resolve, woken)
+        timer = loop.call_later(timeout_ms / 1_000, wake)
+        yield woken
+        timer.cancel()
+    return hold.is_granted
+
+
+def release_latches(session: Session) -> None:
+    """Release all latches of the session."""
+    held = session.latches
+    while held.holds:
+        session.host.node.latches.release(held.holds.pop())
+    held.names.clear()
+
+
+def suspend_latches(session: Session) -> Wanted:
+    """Release the latches of a command that is about to wait, and return them for `take_latches`.
+
+    The command must be alone in the outermost wave, and must afterwards rely on no earlier read.
+    """
+    wanted: Wanted = {}
+    for hold in session.latches.holds:
+        for keyspace, modes in hold.wanted.items():
+            wanted.setdefault(keyspace, {}).update(modes)
+    release_latches(session)
+    return wanted
+
+
+def widen_latches(session: Session, keyspace: str, modes: Modes) -> Steps[None]:
+    """Add latches in another keyspace to those of a command that has not used its keys yet.
+
+    Outside a transaction or a script, all latches are taken again at once, which cannot deadlock.
+
+    Raises:
+        CommandError: The latches stayed busy for too long.
+    """
+    yield from take_latches(session, {**_suspend_if_alone(session), keyspace: modes})
+
+
+def without_latches(session: Session, pause: Steps[None]) -> Steps[None]:
+    """Wait for a lease, and let other commands use the keys meanwhile if that is safe.
+
+    The lease may be a dead node's, and commands that do not need it must not wait until it ends.
+
+    Raises:
+        CommandError: The latches could not be taken again.
+    """
+    wanted = _suspend_if_alone(session)
+    yield from pause
+    yield from take_latches(session, wanted)
+
+
+def longest_wait_ms(session: Session) -> int:
+    """Return how long a command waits for its keys. It outlasts the lease of a dead node."""
+    return lease_ms(session) + session.host.limits.timeout_ms
+
+
+def contended() -> CommandError:
+    """Return the error of a command that has waited for its key in vain."""
+    return CommandError("other commands kept the key busy, and nothing was changed", "TRYAGAIN")
+
+
+def _suspend_if_alone(session: Session) -> Wanted:
+    return suspend_latches(session) if session.may_block and session.latches.is_alone else {}
+
+
+def _resolve(woken: asyncio.Future[None]) -> None:
+    if not woken.done():
+        woken.set_result(None)

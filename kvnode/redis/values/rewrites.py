@@ -1,0 +1,293 @@
+"""Changes a key depending on its current value, for commands such as SET NX, GETSET and APPEND.
+
+An ordinary key is changed by compare-and-set, which Paxos decides. Paxos cannot decide a counter,
+or siblings that a keyspace preserves, and answers UNSUITABLE. The command then takes the key's
+lease, reads again, and makes a plain write. See docs/internals/redis-strings.md.
+
+Invariants:
+- A command's change is applied at most once, and to the value from which it was computed.
+- A write under a lease is reported as done only if a majority of the key's replicas stored it
+  before the lease ended. The next holder therefore reads it.
+- The write of a later lease has a later timestamp, so a delayed put cannot undo it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvnode.core.constants import WRITE_ID_BYTES
+from kvnode.core.messages import Failure
+from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.writes.increment import Increment
+from kvnode.redis.procedures.steps import Steps, execute, sleep
+from kvnode.redis.protocol.arguments import integer_or_none
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.session import Session
+from kvnode.redis.values import leases
+from kvnode.redis.values.headers import retire_if_empty
+from kvnode.redis.values.latching import contended, longest_wait_ms, without_latches
+from kvnode.redis.values.stored import Update, generation_of
+from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResult
+from kvnode.runtime.clock import now_us
+from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.counter_writers import TOTAL_MAX
+from kvproto.expiry import requested_expiry, stored_expiry
+from kvproto.token import partition_of, token
+from kvproto.typed_keys import type_in
+
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
+_READ = ConditionalRequest(Action.READ, is_raw=True)
+
+
+Plan = Callable[[bytes | None], Steps[Update | None]]
+"""Computes the update from a key's stored bytes, or returns None to leave the key unchanged.
+
+It runs again after a conflict. Its last run is the one that has taken effect.
+"""
+
+
+RecordPlan = Callable[[Decision], Steps[Update | None]]
+"""A `Plan` that gets the result of a read. It can run several times with the same one."""
+OnWon = Callable[[int], None]
+"""Gets the timestamp of the version that Paxos has chosen."""
+
+
+class Target(NamedTuple):
+    """What a command rewrites: a key, or one member of a typed key."""
+
+    key: bytes
+    member: bytes = b""
+    """The member's entry key."""
+    watermark: int = 0
+    """A member whose version is not above this counts as absent."""
+
+    @property
+    def address(self) -> tuple[bytes, bytes]:
+        """The `key` and the `collection` of a request."""
+        return (self.member, self.key) if self.member else (self.key, b"")
+
+    def value_in(self, seen: Decision) -> bytes | None:
+        """Return the stored bytes that count."""
+        return None if self.member and seen.version <= self.watermark else seen.value
+
+
+def write_if(session: Session, key: bytes, condition: Condition, update: Update) -> Steps[bool]:
+    """Apply an update if the key is ABSENT, or PRESENT, or in any case (NONE).
+
+    Returns:
+        Whether the condition held.
+
+    Raises:
+        CommandError: The update failed, or its outcome is unknown.
+    """
+    if update.stored is not None or condition is not Condition.ABSENT:
+        seen = yield from _try(session, Target(key), update, condition)
+        if seen.verdict is not Verdict.UNSUITABLE:
+            return seen.verdict is Verdict.WON
+        if not holds(condition, seen.value):
+            return False  # SET NX on a live counter needs no lease.
+
+    def plan(stored: bytes | None) -> Steps[Update | None]:
+        yield []
+        return update if holds(condition, stored) else None
+
+    return (yield from rewrite(session, Target(key), plan))
+
+
+def holds(condition: Condition, stored: bytes | None) -> bool:
+    """Return whether a key with these stored bytes meets the condition ABSENT, PRESENT or NONE."""
+    return condition is Condition.NONE or (stored is None) == (condition is Condition.ABSENT)
+
+
+def rewrite(
+    session: Session, target: Target, plan: Plan, on_won: OnWon | None = None
+) -> Steps[bool]:
+    """Apply the update that `plan` computes from a key's latest value.
+
+    Returns:
+        Whether `plan` asked for an update.
+
+    Raises:
+        CommandError: `plan` raised it, the update failed, or its outcome is unknown.
+    """
+    remembering = _remembering(plan)
+    return rewrite_record(session, target, lambda seen: remembering(target.value_in(seen)), on_won)
+
+
+def rewrite_record(
+    session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None
+) -> Steps[bool]:
+    """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
+    deadline_us = now_us() + 1_000 * longest_wait_ms(session)
+    seen, backoff_s = None, _FIRST_BACKOFF_S
+    while now_us() < deadline_us:
+        seen = seen or (yield from read_latest(session, target))
+        if (update := (yield from plan(seen))) is None:
+            return False
+        if _changes_nothing(seen, update):
+            return True
+        if seen.verdict is not Verdict.UNSUITABLE:
+            seen = yield from _compare_and_set(session, target, seen, update)
+            if seen.verdict is Verdict.WON:
+                if on_won is not None:
+                    on_won(seen.version)
+                return True
+            if seen.value is None and seen.version:
+                seen = None  # A failure that is answered from its receipt has no value.
+        elif (lease := (yield from leases.acquire(session, target.key))) is None:
+            pause = sleep(session.host.random.uniform(0, backoff_s))
+            # A header or another key that the command has read must stay as it is.
+            is_only_read = not target.member and len(session.latches.names) == 1
+            yield from without_latches(session, pause) if is_only_read else pause
+            seen, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
+        elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
+            return True
+    raise contended()
+
+
+def _remembering(plan: Plan) -> Plan:
+    """Return a plan that runs again only for another value, because a run may write parts."""
+    last: tuple[bytes | None, Update | None] | None = None
+
+    def remembering(stored: bytes | None) -> Steps[Update | None]:
+        nonlocal last
+        if last is None or last[0] != stored:
+            last = stored, (yield from plan(stored))
+        return last[1]
+
+    return remembering
+
+
+def _changes_nothing(seen: Decision, update: Update) -> bool:
+    return seen.value is None and update.stored is None
+
+
+# ---- by Paxos --------------------------------------------------------------------------------
+
+
+def _compare_and_set(
+    session: Session, target: Target, seen: Decision, update: Update
+) -> Steps[Decision]:
+    if seen.value is None:
+        return _try(session, target, update, Condition.ABSENT)
+    return _try(session, target, update, Condition.VERSION, seen.version)
+
+
+def _try(
+    session: Session, target: Target, update: Update, condition: Condition, version: int = 0
+) -> Steps[Decision]:
+    request = _request(update)._replace(condition=condition, version=version)
+    return _call(session, target, request, update.generation)
+
+
+def _request(update: Update) -> ConditionalRequest:
+    if update.stored is None:
+        return ConditionalRequest(Action.DELETE, is_raw=True)
+    return ConditionalRequest(
+        Action.PUT,
+        value=update.stored,
+        ttl_ms=update.expires_ms,
+        is_ttl_absolute=True,
+        keep_ttl=update.keeps_ttl,
+        is_raw=True,
+    )
+
+
+def read_latest(session: Session, target: Target) -> Steps[Decision]:
+    """Read from a majority of the replicas. A typed key without members counts as absent."""
+    return _call(session, target, _READ)
+
+
+def _call(
+    session: Session, target: Target, request: ConditionalRequest, generation: int = 0
+) -> Steps[Decision]:
+    key, collection = target.address
+    seen: Decision = yield from execute(
+        ConditionalCall(session.keyspace, key, request, collection, generation=generation)
+    )
+    is_typed = not collection and type_in(seen.value) is not None
+    if is_typed and (yield from retire_if_empty(session, key)):
+        return seen._replace(value=None, expires_ms=0)
+    return seen
+
+
+# ---- under a lease ---------------------------------------------------------------------------
+
+
+def _with_lease(
+    session: Session, target: Target, plan: RecordPlan, lease: leases.Lease
+) -> Steps[Decision | None]:
+    """Read a key again, write its update, and release its lease.
+
+    Returns:
+        None after the write, or the key's state if it no longer needs a write under a lease.
+    """
+    try:
+        generation = generation_of(session)  # A flush must not be followed by an older value.
+        seen = yield from read_latest(session, target)
+        update = yield from plan(seen)
+        if update is None or _changes_nothing(seen, update) or seen.verdict is Verdict.WON:
+            yield from leases.release(lease)
+            return seen
+        if now_us() >= lease.ends_us:
+            raise CommandError("the key's lease ran out, and nothing was changed", "TRYAGAIN")
+        update = update._replace(generation=update.generation or generation)
+        yield from _write(session, target, seen, update, max(lease.version, seen.version + 1))
+    except Exception:
+        yield from leases.release(lease)
+        raise
+    if not (yield from leases.release(lease)):
+        text = "the write was stored after the key's lease had ended, so another may overlap it"
+        raise CommandError(text, "UNCERTAIN")
+    return None
+
+
+def _write(
+    session: Session, target: Target, seen: Decision, update: Update, timestamp: int
+) -> Steps[None]:
+    """Store an update with a plain write, on a majority of the key's replicas."""
+    topology = session.host.node.topology
+    if (keyspace := topology.keyspace(session.keyspace)) is None:
+        raise CommandError(f"keyspace {session.keyspace!r} does not exist")
+    if update.keeps_ttl and seen.value is not None:
+        update = update._replace(expires_ms=requested_expiry(seen.expires_ms))
+    key, collection = target.address
+    write = update.as_write(keyspace.name, key)._replace(
+        collection=collection, w=max(keyspace.w, keyspace.n // 2 + 1)
+    )
+    seen = seen._replace(value=target.value_in(seen))
+    if (amount := _as_increment(keyspace, seen, update)) is not None:
+        write = write._replace(operation=Increment(b"%d" % amount, update.expires_ms))
+        again = write._replace(operation=Increment(b"0", update.expires_ms))
+    else:
+        write = again = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
+    partition = partition_of(token(keyspace.name, target.key), topology.partition_bits)
+    replicas = topology.current_replicas(partition, keyspace.n)
+    acked = {*(yield from execute(write)).acked}
+    if 2 * len(acked.intersection(replicas)) > len(replicas):
+        return
+    # A fallback node was faster than a replica, but the next holder reads only the replicas.
+    result: WriteResult | Failure
+    (result,) = yield [again._replace(w=keyspace.n)]
+    acked.update(() if isinstance(result, Failure) else result.acked)
+    if 2 * len(acked.intersection(replicas)) <= len(replicas):
+        text = "the write was stored, but a majority of the key's replicas have not confirmed it"
+        raise CommandError(text, "UNCERTAIN")
+
+
+def _as_increment(keyspace: Keyspace, seen: Decision, update: Update) -> int | None:
+    """Return the amount that turns a counter into its new value, or None if it needs a put.
+
+    A put would cancel the increments that arrive between the read and the write, which `GETSET key
+    0` is meant to keep. With an expiry an increment is unsafe, because it could restart the counter
+    from zero.
+    """
+    if seen.value is None or update.stored is None or keyspace.resolve is Resolve.SIBLINGS:
+        return None
+    has_default_ttl = not update.expires_ms and keyspace.ttl_s
+    if stored_expiry(seen.expires_ms) or stored_expiry(update.expires_ms) or has_default_ttl:
+        return None
+    old, new = integer_or_none(seen.value), integer_or_none(update.stored)
+    return None if old is None or new is None or abs(new - old) > TOTAL_MAX else new - old

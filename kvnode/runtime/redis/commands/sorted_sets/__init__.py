@@ -1,5 +1,0 @@
-"""The commands on sorted sets. kvnode.runtime.redis.typed.zsets stores and reads the members."""
-
-from kvnode.runtime.redis.commands.sorted_sets import combinations, members, pops, ranges
-
-__all__ = ["combinations", "members", "pops", "ranges"]

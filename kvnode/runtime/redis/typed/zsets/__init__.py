@@ -1,5 +1,0 @@
-"""How a sorted set is stored, read, written and repaired.
-
-See docs/internals/data-types-sorted-sets.md. The commands are in
-kvnode.runtime.redis.commands.sorted_sets.
-"""

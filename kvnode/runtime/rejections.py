@@ -1,0 +1,40 @@
+"""The last words to a connection that is not served, in a form that its client can show."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvnode.redis.protocol.replies import CommandError, encode
+
+_HTTP_REQUEST = re.compile(rb"[A-Z]+ \S+ HTTP/\d")
+
+
+def error_line(message: str, code: str = "ERR") -> bytes:
+    """Return an encoded error, which is the same in RESP 2 and RESP 3."""
+    parts: list[bytes] = []
+    encode(CommandError(message, code), 2, parts)
+    return b"".join(parts)
+
+
+def http_error(web_port: int) -> bytes:
+    """Return the response to an HTTP/1 request."""
+    body = (
+        b"This port serves gRPC and the Redis protocol. "
+        b"The web UI, the metrics and the health checks are on port %d.\n" % web_port
+    )
+    return (
+        b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n"
+        b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+    )
+
+
+def plaintext_error(first: bytes, web_port: int) -> bytes:
+    """Return the answer of a node that requires TLS to the first bytes of a plaintext client."""
+    return http_error(web_port) if _HTTP_REQUEST.match(first) else _TLS_REQUIRED
+
+
+TOO_MANY_CLIENTS: Final = error_line("max number of clients reached")
+_TLS_REQUIRED: Final = error_line(
+    "this node requires TLS: use a rediss:// URL, or redis-cli --tls --cacert certs/ca.crt"
+)

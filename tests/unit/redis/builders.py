@@ -1,0 +1,172 @@
+"""A node with the Redis front end in the test's own process, and connections without sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, cast
+
+from argon2 import PasswordHasher
+
+from kvnode.core.latches.table import LatchTable
+from kvnode.core.ring.topology import Topology
+from kvnode.core.users.rights import User
+from kvnode.redis.cluster.keyspaces import KeyspaceChanges
+from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.server.service import RedisService
+from kvnode.runtime.access.certificates import NODE_URI, USER_URI
+from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.access.principals import ANYBODY
+from kvnode.runtime.access.unauthenticated import Unauthenticated
+from kvnode.runtime.clients.requests import Caller, Request
+from kvnode.runtime.topology_codec import encode_topology
+from tests.support.resp import INCOMPLETE, as_arguments, packed, reply_reader
+from tests.unit.runtime.builders import Site, run
+from tests.unit.runtime.clients.test_service import ALONE, auto_sync
+
+PASSWORD = "a password"
+PASSWORD_HASH = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1).hash(PASSWORD)
+"""A hash that is quick to check."""
+
+
+def certificate(kind: str, *names: str) -> dict[str, Any]:
+    """Return a verified certificate of a "user" or a "node", as the `ssl` module shows it."""
+    prefix = USER_URI if kind == "user" else NODE_URI
+    return {"subjectAltName": [("URI", prefix + name) for name in names]}
+
+
+class FakeConnection(asyncio.Transport):
+    """The client's view of a connection, and the transport that the node writes to."""
+
+    def __init__(self, site: RedisSite, holder: Any = None, host: str = "127.0.0.1") -> None:
+        ends = {"peername": (host, 50_000), "sockname": ("127.0.0.1", 7_001)}
+        super().__init__(ends | {"peercert": holder})
+        self.written = b""
+        self.unsent_bytes = 0
+        self.is_closed = self.is_read_paused = False
+        self.protocol: Any = None
+        self._reader = reply_reader()
+        self._has_news = asyncio.Event()
+        site.redis.accept(self, b"", site.unauthenticated.admit(lambda _: None), lambda: None)
+
+    async def __call__(self, *arguments: Any) -> Any:
+        """Send a command, and return its reply."""
+        self.send(packed(*arguments))
+        return await self.receive()
+
+    async def pipeline(self, *commands: Any) -> list[Any]:
+        self.send(b"".join(packed(*as_arguments(each)) for each in commands))
+        return [await self.receive() for _ in commands]
+
+    def send(self, data: bytes) -> None:
+        self.protocol.data_received(data)
+
+    async def receive(self) -> Any:
+        while (reply := self._reader.gets()) is INCOMPLETE:
+            if self.is_closed:
+                raise ConnectionError("the node closed the connection")
+            self._has_news.clear()
+            await self._has_news.wait()
+        return reply
+
+    def set_protocol(self, protocol) -> None:
+        self.protocol = protocol
+
+    def write(self, data) -> None:
+        self.written += data
+        self._reader.feed(data)
+        self._has_news.set()
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            self._has_news.set()
+            asyncio.get_running_loop().call_soon(self.protocol.connection_lost, None)
+
+    abort = write_eof = close
+
+    def is_closing(self) -> bool:
+        return self.is_closed
+
+    def get_write_buffer_size(self) -> int:
+        return self.unsent_bytes
+
+    def pause_reading(self) -> None:
+        self.is_read_paused = True
+
+    def resume_reading(self) -> None:
+        self.is_read_paused = False
+
+
+class RedisSite(Site):
+    """A node that is its cluster's only member.
+
+    With `users`, it has a gate, which looks them up in that dictionary.
+    """
+
+    def __init__(
+        self, cluster: Topology = ALONE, users: dict[str, User] | None = None, **limits: Any
+    ) -> None:
+        super().__init__(cluster, **limits)
+        self.users = users
+        self.gate = None if users is None else Gate(cast("Any", None), users.get)
+        if self.gate is not None:
+            self.gate.passwords._nobody = PASSWORD_HASH
+        auto_sync(self)
+        self.validator._topology = lambda: self.node.topology
+        self.pump._on_decided = self.identity.on_decided
+        self.node.proposer._encode = lambda each: encode_topology(each).SerializeToString()
+        self.unauthenticated = Unauthenticated()
+        self.redis = RedisService(
+            self.node,
+            self.clients.executor,
+            self.limits,
+            why_closed=lambda: self.clients.why_closed,
+            gate=self.gate,
+            keyspaces=KeyspaceChanges(
+                self.node, why_isolated=str, request_topology=lambda: None, wake=self.pump.wake
+            ),
+            latencies=self.clients.latencies,
+            on_alarm=self.alarms.append,
+            fail=self.pump.fail,
+        )
+
+    async def execute(self, request: Request) -> Any:
+        """Run a request as a caller other than a Redis client would."""
+        return (await self.clients.executor.execute([request], Caller(ANYBODY, "test")))[0]
+
+    async def run_steps(self, steps: Steps[Any]) -> Any:
+        """Run a generator as the node's own work, and return its result or raise its exception."""
+        done = asyncio.get_running_loop().create_future()
+
+        def report():
+            try:
+                done.set_result((yield from steps))
+            except Exception as exc:  # noqa: BLE001 (passed on to the test)
+                done.set_exception(exc)
+
+        self.redis.host.spawn(report())
+        return await done
+
+    def connect(self, holder: Any = None, host: str = "127.0.0.1") -> FakeConnection:
+        """Open a connection. `holder` is the client's certificate."""
+        return FakeConnection(self, holder, host)
+
+
+def lose_latches(monkeypatch) -> None:
+    """Let commands overlap from now on, as those of different nodes do after a latch is lost."""
+    monkeypatch.setattr(LatchTable, "_is_grantable", lambda self, request: True)
+
+
+def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:
+    """Run an async test with a new node, which must raise no alarm."""
+
+    async def main() -> None:
+        async with RedisSite(*arguments, **limits) as site:
+            try:
+                await test(site)
+            finally:
+                site.redis.host.workers.close()
+            assert site.alarms == []
+
+    run(main)

@@ -1,0 +1,125 @@
+"""Which commands wait for which latches, and what happens if the wait is too long."""
+
+import asyncio
+
+import pytest
+
+from kvnode.core.latches.requester import PART_LATCHES_MAX
+from kvnode.redis.execution.dispatch import prepare
+from kvnode.redis.execution.latch_modes import LATCHED_MEMBERS_MAX
+from kvnode.redis.isolation import scripts
+from kvnode.redis.state.session import node_session
+from kvnode.redis.values import latching
+from tests.unit.redis.builders import on_a_node
+
+MANY_MEMBERS = " ".join(map(str, range(LATCHED_MEMBERS_MAX + 1)))
+MANY_KEYS = " ".join(map(str, range(PART_LATCHES_MAX)))
+
+
+def hold(site, line, keyspace="default"):
+    """Take the latches of a command, as if it were running."""
+    call = prepare(node_session(site.redis.host, keyspace), line.encode().split())
+    return site.node.latches.acquire({keyspace: call.latches})
+
+
+async def start(site, *commands):
+    """Send commands, and return their task once they have ended or wait for a latch."""
+    holds, before = site.node.latches.holds, set(site.node.latches.holds)
+    task = asyncio.ensure_future(site.connect().pipeline(*commands))
+    while not task.done() and all(each.is_granted for each in holds.keys() - before):
+        await asyncio.wait([task], timeout=0.001)
+    return task
+
+
+@pytest.mark.parametrize(
+    ("running", "commands", "waits"),
+    [
+        ("GET k", ["MGET k j", "MULTI", "GET k", "EXEC"], False),
+        ("GET k", ["SET k 1"], True),
+        ("SET k 1", ["SET k 2"], False),
+        ("SET k 1", ["SET k 2 NX"], True),
+        ("SET k 1", [f"EXISTS {MANY_KEYS} k"], True),
+        ("INCR k", ["DECR k"], False),
+        ("INCR k", ["INCR k", "GET k"], True),
+        ("INCR k", ["MULTI", "INCR k", "INCR k", "EXEC"], True),
+        ("SADD k a", ["SADD k b"], False),
+        ("SADD k a", ["SADD k b a"], True),
+        ("SADD k a", ["SREM k b"], True),
+        ("SADD k a", [f"SADD k {MANY_MEMBERS}"], True),
+        ("GET k", ["WATCH k", "MULTI", "SET j 1", "EXEC"], True),
+        ("GET k", ["RPOPLPUSH j k"], True),
+        ("GET k", [("EVAL", "return redis.call('del', 'k')", 0)], True),
+        ("DEL k", ["SELECT 1", "DEL k"], False),
+        ("DEL k", ["SELECT 1", "MULTI", "SELECT 0", "GET k", "EXEC"], True),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_command_waits_only_for_those_that_conflict_with_it(running, commands, waits):
+    async def test(site):
+        held = hold(site, running)
+        task = await start(site, *commands)
+        assert task.done() is not waits
+        site.node.latches.release(held)
+        assert not any(hasattr(reply, "code") for reply in await task)
+        assert site.node.latches.table.is_empty
+
+    on_a_node(test)
+
+
+def test_commands_that_wait_too_long_fail_without_any_effect(monkeypatch):
+    monkeypatch.setattr(latching, "longest_wait_ms", lambda _: 1)
+
+    async def test(site):
+        redis, held = site.connect(), hold(site, "DEL k")
+        refused, pong = await redis.pipeline("SET k 1", "PING")
+        assert (refused.code, pong) == ("NOTAPPLIED", b"PONG")
+        assert (await redis.pipeline("MULTI", "SET j 1", "GET k", "EXEC"))[-1].code == "TRYAGAIN"
+        assert (await redis.pipeline("WATCH k", "MULTI", "SET j 1", "EXEC"))[-1] is None
+        site.node.latches.release(held)
+        assert await redis("EXISTS k j") == 0
+        assert site.node.latches.table.is_empty
+
+    on_a_node(test)
+
+
+def test_scripts_that_compete_for_undeclared_keys_start_again_and_lose_no_update(monkeypatch):
+    monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
+    monkeypatch.setattr(scripts, "_RESTART_AFTER_MS", 1)
+    script = """
+        local count = (redis.call('get', ARGV[1]) or redis.call('get', ARGV[2]) or 0) + 1
+        redis.call('mset', 'a', count, 'b', count)
+        return count
+    """
+
+    async def test(site):
+        runs = [site.connect()("EVAL", script, 1, n, *("ab", "ba")[n % 2]) for n in range(12)]
+        assert sorted(await asyncio.gather(*runs)) == [*range(1, 13)]
+        assert site.node.latches.table.is_empty
+
+    on_a_node(test, script_workers=3, timeout_ms=60_000)
+
+
+def test_script_that_has_written_goes_on_without_the_latch_of_a_busy_undeclared_key(monkeypatch):
+    monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
+
+    async def test(site):
+        held, script = hold(site, "DEL k"), "redis.call('incr', 'j') return redis.call('incr', 'k')"
+        assert await site.connect()("EVAL", script, 1, "declared") == 1
+        assert site.redis.host.totals.skipped_latches == 1
+        site.node.latches.release(held)
+        assert site.node.latches.table.is_empty
+
+    on_a_node(test)
+
+
+def test_undeclared_key_is_granted_before_a_command_that_waits_for_the_script():
+    async def test(site):
+        held = hold(site, "DEL declared")
+        source = "redis.call('del', KEYS[1]) return redis.call('incr', 'k')"
+        script = await start(site, ("EVAL", source, 1, "declared"))
+        reader = await start(site, "MGET declared k")
+        site.node.latches.release(held)
+        assert (await script, await reader) == ([1], [[None, b"1"]])
+        assert site.redis.host.totals.skipped_latches == 0
+
+    on_a_node(test)

@@ -1,0 +1,67 @@
+"""The rights that the string, counter, expiry and key commands need."""
+
+from __future__ import annotations
+
+from kvnode.core.users.rights import Right, Role, User
+from kvnode.runtime.clients.rights.permits import AuthorizingValidator
+from tests.unit.redis.builders import PASSWORD, PASSWORD_HASH, certificate, on_a_node
+
+LARGE = b"x" * 500
+READ, WRITE = (Right(role, "default", b"a:") for role in (Role.READ, Role.WRITE))
+
+
+def as_user(test, *rights):
+    """Run a test with the connections of a user who has these rights, and of one who has all."""
+    users = {
+        "ada": User(name="ada", password=PASSWORD_HASH, rights=rights),
+        "root": User(name="root", rights=tuple(Right(role) for role in Role)),
+    }
+
+    async def main(site):
+        site.validator.__class__ = AuthorizingValidator
+        redis = site.connect()
+        assert await redis("AUTH", "ada", PASSWORD) == b"OK"
+        await test(redis, site.connect(certificate("user", "root")))
+
+    on_a_node(main, users=users, value_bytes=100)
+
+
+def test_the_write_right_is_enough_to_set_expire_and_delete():
+    async def test(redis, _):
+        commands = [("SET", "a:1", LARGE), "EXPIRE a:1 1000", "PERSIST a:1", "DEL a:1 a:2"]
+        assert await redis.pipeline(*commands) == [b"OK", 1, 1, 1]
+        assert await redis.pipeline("MSET a:1 x", "EXPIRE a:1 0") == [b"OK", 1]
+
+    as_user(test, WRITE)
+
+
+def test_commands_that_depend_on_the_value_need_the_read_right_too():
+    async def test(redis, root):
+        await root("SET a:1 1")
+        commands = [
+            "SET a:1 2 GET", "SET a:1 2 XX", "SET a:1 2 KEEPTTL", "SETNX a:1 2", "GETSET a:1 2",
+            "GETDEL a:1", "GETEX a:1 EX 9", "APPEND a:1 2", "SETRANGE a:1 0 2", "INCR a:1",
+            "INCRBYFLOAT a:1 1", "EXPIRE a:1 9 NX", "RENAME a:1 a:2", "COPY a:1 a:2",
+        ]  # fmt: skip
+        assert {reply.code for reply in await redis.pipeline(*commands)} == {"NOPERM"}
+        assert await root.pipeline("MGET a:1 a:2", "TTL a:1") == [[b"1", None], -1]
+
+    as_user(test, WRITE)
+
+
+def test_rights_for_a_prefix_cover_the_parts_and_the_lease_of_a_key():
+    async def test(redis, _):
+        commands = ["INCR a:1", ("GETSET", "a:1", LARGE), "RENAME a:1 a:2", "GET a:2"]
+        assert await redis.pipeline(*commands) == [1, b"1", b"OK", LARGE]
+
+    as_user(test, READ, WRITE)
+
+
+def test_copy_to_another_database_needs_the_rights_there():
+    async def test(redis, root):
+        await root("SET", "a:1", LARGE)
+        assert await root.pipeline("COPY a:1 a:1 DB 1", "COPY a:1 a:1 DB 1") == [1, 0]
+        assert (await redis("COPY a:1 a:2 DB 1")).code == "NOPERM"
+        assert await root.pipeline("SELECT 1", "MGET a:1 a:2") == [b"OK", [LARGE, None]]
+
+    as_user(test, READ, WRITE)

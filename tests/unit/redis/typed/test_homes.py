@@ -1,0 +1,172 @@
+"""Which replica runs a procedure, and what its caller learns when a home fails."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvnode.core.features import FeatureLevel, PeerLevels
+from kvnode.core.messages import ErrorCode
+from kvnode.core.ring.topology import Topology
+from kvnode.core.settings import Limits
+from kvnode.redis.protocol.replies import CommandError, WrongType
+from kvnode.redis.state.session import Load, node_session
+from kvnode.redis.typed import homes
+from kvnode.redis.typed.homes import call_home, home_procedure, replicas_of, serve
+from tests.support.topologies import born
+
+
+def finish(steps):
+    with pytest.raises(StopIteration) as done:
+        next(steps)
+    return done.value.value
+
+
+class Cluster:
+    """Five hosts without stores. `fates` says what happens to the calls to a node."""
+
+    def __init__(self, ring: Topology):
+        self.runs, self.bugs, self.fates, self.unhealthy = [], [], {}, set()
+        self.reply = b"done"
+        self.hosts = {member.number: self._host(ring, member.number) for member in ring.members}
+        self.replicas = replicas_of(ring, "default", b"k")
+        self.outsider = next(number for number in self.hosts if number not in self.replicas)
+
+    def _host(self, ring, number):
+        coordinator = SimpleNamespace(is_healthy=lambda n: n not in self.unhealthy, reachable=())
+        node = SimpleNamespace(
+            number=number, topology=ring, coordinator=coordinator, peer_levels=PeerLevels(number)
+        )
+        return SimpleNamespace(
+            node=node, cluster=self, neighbours=self, limits=Limits(), served_calls=Load(),
+            why_closed=str, spawn=finish, on_bug=lambda name, _: self.bugs.append(name),
+        )  # fmt: skip
+
+    def call(self, node, request, _timeout_s):
+        yield from ()
+        if self.fates.get(node) == "unsent":
+            return None
+        responses = []
+        serve(self.hosts[node], request, responses.append)
+        return b"" if self.fates.get(node) == "dies" else responses[0]
+
+    def run(self, procedure, at=None):
+        session = node_session(self.hosts[self.outsider if at is None else at], "default")
+        return finish(call_home(session, b"k", procedure, [b"", b"argument"]))
+
+    def error(self, procedure):
+        with pytest.raises(CommandError) as raised:
+            self.run(procedure)
+        return raised.value
+
+
+@home_procedure
+def example_once(session, key, arguments):
+    yield from ()
+    assert (key, arguments) == (b"k", [b"", b"argument"])
+    cluster = session.host.cluster
+    cluster.runs.append(session.host.node.number)
+    if isinstance(cluster.reply, Exception):
+        raise cluster.reply
+    return cluster.reply
+
+
+@home_procedure(repeatable=True)
+def example_repeatable(session, key, arguments):
+    return example_once(session, key, arguments)
+
+
+@home_procedure(reads=True)
+def example_read(session, key, arguments):
+    return example_once(session, key, arguments)
+
+
+@pytest.fixture
+def cluster():
+    return Cluster(born(5))
+
+
+def test_every_node_chooses_the_first_healthy_replica(cluster):
+    for number in cluster.hosts:
+        cluster.run(example_once, number)
+    cluster.unhealthy.add(cluster.replicas[0])
+    cluster.run(example_once)
+    assert cluster.runs == [cluster.replicas[0]] * 5 + [cluster.replicas[1]]
+
+
+@pytest.mark.parametrize(
+    "reply", [None, b"", 0, -(1 << 70), [], [b"", b"a"], [[], None, [b"a", 1], [[b""]]]]
+)
+def test_a_reply_reaches_another_node_unchanged(cluster, reply):
+    cluster.reply = reply
+    assert cluster.run(example_once) == reply
+
+
+def test_an_error_reaches_another_node_unchanged(cluster):
+    cluster.reply = WrongType()
+    assert type(cluster.error(example_once)) is WrongType
+    cluster.reply = CommandError("too slow", "TRYAGAIN", ErrorCode.TIMEOUT)
+    error = cluster.error(example_repeatable)
+    assert (str(error), error.cause) == ("TRYAGAIN too slow", ErrorCode.TIMEOUT)
+    assert len(cluster.runs) == 2
+
+
+def test_a_bug_in_a_procedure_is_reported_at_the_home_and_uncertain_for_the_caller(cluster):
+    cluster.reply = KeyError()
+    assert cluster.error(example_once).code == "UNCERTAIN"
+    assert cluster.bugs == ["example_once"]
+    assert cluster.hosts[cluster.replicas[0]].served_calls == Load()
+
+
+def test_a_home_that_is_unreachable_or_declines_is_skipped(cluster):
+    first, second, third = cluster.replicas
+    cluster.fates[first] = "unsent"
+    cluster.hosts[second].why_closed = lambda: "this node is stopping"
+    assert cluster.run(example_once) == b"done"
+    cluster.hosts[third].served_calls.count = homes.SERVED_CALLS_MAX
+    assert cluster.error(example_once).code == "TRYAGAIN"
+    assert cluster.runs == [third]
+
+
+def test_only_a_repeatable_procedure_runs_again_after_its_home_has_died(cluster):
+    first, second, _ = cluster.replicas
+    cluster.fates[first] = "dies"
+    assert cluster.error(example_once).code == "UNCERTAIN"
+    assert cluster.run(example_repeatable) == b"done"
+    assert cluster.runs == [first, first, second]
+
+
+def test_a_failure_after_an_unanswered_run_is_uncertain_unless_the_procedure_reads(cluster):
+    cluster.fates = dict.fromkeys(cluster.replicas, "dies")
+    assert cluster.error(example_repeatable).code == "UNCERTAIN"
+    assert cluster.error(example_read).code == "TRYAGAIN"
+    del cluster.fates[cluster.replicas[1]]
+    cluster.reply = CommandError("no quorum", "NOREPLICAS")
+    assert cluster.error(example_repeatable).code == "UNCERTAIN"
+    assert cluster.error(example_read).code == "NOREPLICAS"
+
+
+def test_nothing_runs_without_a_replica_or_while_a_member_is_too_old(cluster):
+    cluster.unhealthy.update(cluster.replicas)
+    assert cluster.error(example_once).code == "NOREPLICAS"
+    cluster.unhealthy.clear()
+    cluster.hosts[cluster.outsider].node.peer_levels.record(cluster.replicas[2], FeatureLevel.V0_2)
+    assert "upgrade it first" in str(cluster.error(example_once))
+    assert cluster.runs == []
+
+
+@pytest.mark.parametrize(
+    "changes", [{"generation": 9}, {"keyspace": "nope"}, {"procedure": "nope"}, None]
+)
+def test_a_node_declines_a_call_that_is_outdated_unknown_or_malformed(cluster, changes):
+    fields = {"procedure": "example_once", "keyspace": "default", "key": b"k"}
+    request = homes.HomeRequest(**fields | changes).SerializeToString() if changes else b"\xff"
+    response = finish(cluster.call(cluster.replicas[0], request, 1))
+    assert homes.HomeResponse.FromString(response).declined
+    assert cluster.runs == []
+
+
+def test_a_node_that_is_not_a_replica_declines_instead_of_forwarding(cluster):
+    request = homes.HomeRequest(procedure="example_once", keyspace="default", key=b"k")
+    response = finish(cluster.call(cluster.outsider, request.SerializeToString(), 1))
+    assert "no longer a replica" in homes.HomeResponse.FromString(response).message
+    assert cluster.runs == []

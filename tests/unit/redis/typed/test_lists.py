@@ -1,0 +1,483 @@
+"""Claims, the home's memory and the cost of list commands, on one node."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.settings import Limits
+from kvnode.core.users.rights import Right, Role, User
+from kvnode.redis.commands import lists
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state import list_entries, list_memory
+from kvnode.redis.state.list_entries import CLAIM_BYTES, FIRST, Claim, Destination
+from kvnode.redis.state.list_memory import ListMemories
+from kvnode.redis.state.session import node_session
+from kvnode.redis.typed.keys import TypedKey
+from kvnode.redis.typed.lists import claims, passes, procedures
+from kvnode.redis.values.headers import member_scan, retire_if_empty
+from kvnode.runtime.clients.requests import ScanRequest
+from kvproto.typed_keys import MEMBER_MARK, KeyType
+from tests.support.resp import Error, packed
+from tests.unit.redis.builders import certificate, on_a_node
+from tests.unit.redis.typed.test_blocking import until
+from tests.unit.runtime.clients.test_service import ALONE
+
+HOUR_MS = 3_600_000
+COMMAND = b"c" * list_entries.COMMAND_ID_BYTES
+
+
+@pytest.fixture
+def no_passes(monkeypatch):
+    """Leave only the passes that an invalid memory needs."""
+    monkeypatch.setattr(passes, "is_pass_due", lambda *_: False)
+
+
+def session_of(site):
+    return node_session(site.redis.host, "default")
+
+
+async def at_home(site, procedure, key, *arguments):
+    """Run the home's half of a command, as if the client's node had died before the reply."""
+    return await site.run_steps(procedure(session_of(site), key, list(arguments)))
+
+
+async def stored_names(site, key):
+    await until(lambda: site.redis.is_idle)
+    page = await site.execute(member_scan(session_of(site), key))
+    return [name.removeprefix(MEMBER_MARK) for name in page.keys]
+
+
+async def write_behind_the_home(site, key, members):
+    """Store members as a hint or a restore does."""
+    typed = TypedKey(session_of(site), key, KeyType.LIST, writes=True)
+    await site.run_steps(typed.open())
+    await site.run_steps(typed.write(members))
+
+
+async def replace_home(site):
+    """Continue with a new memory, as another home would. Return the old one."""
+    await until(lambda: site.redis.is_idle)
+    old, site.redis.host.lists = site.redis.host.lists, ListMemories()
+    return old
+
+
+async def eventually(redis, expected, *command):
+    async with asyncio.timeout(60):
+        while await redis(*command) != expected:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+def shorten_doubt(site, key, **limits):
+    """Make the claims that exist now be in doubt soon. Until then the test may take any time."""
+    host = site.redis.host
+    host.limits = replace(host.limits, pop_in_doubt_ms=100, **limits)
+    with host.lists.use("default", key) as memory:
+        for name, known in list(memory.claims.items()):
+            memory.note_claim(name, known.command, 0)
+
+
+def record_requests(site):
+    seen, start = [], site.clients.executor.start
+
+    def record(requests, *arguments, **options):
+        seen.extend(requests)
+        return start(requests, *arguments, **options)
+
+    site.clients.executor.start = record
+    return seen
+
+
+# ---- claims ----------------------------------------------------------------------------------
+
+
+def test_concurrent_pops_take_each_item_once_and_leave_no_claim():
+    async def test(site):
+        items = [b"%d" % number for number in range(120)]
+        assert await site.connect()("RPUSH", "k", *items) == len(items)
+
+        async def work(command):
+            redis, taken = site.connect(), []
+            while (item := await redis(*command)) is not None:
+                taken.append(item)
+            return taken
+
+        commands = [("LPOP", "k"), ("RPOP", "k"), ("LMOVE", "k", "moved", "LEFT", "RIGHT")] * 4
+        taken = await asyncio.gather(*map(work, commands))
+        assert sorted(item for each in taken for item in each) == sorted(items)
+        moved = await site.connect()("LRANGE", "moved", 0, -1)
+        assert sorted(moved) == sorted(item for each in taken[2::3] for item in each)
+        assert await stored_names(site, b"k") == []
+
+    on_a_node(test)
+
+
+def test_a_list_with_only_a_claim_does_not_exist_until_the_item_is_requeued():
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "job")
+        assert (await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1"))[0] == [b"job"]
+        replies = await redis.pipeline("EXISTS k", "TYPE k", "LLEN k", "LPOP k", "KEYS *", "GET k")
+        assert replies == [0, b"none", 0, None, [], None]
+        shorten_doubt(site, b"k")
+        await eventually(redis, [b"job"], "LRANGE", "k", 0, -1)
+        assert await redis.pipeline("TYPE k", "LLEN k") == [b"list", 1]
+
+    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+
+def test_an_item_in_doubt_is_removed_if_the_setting_says_drop():
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "first", "second")
+        await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1")
+        shorten_doubt(site, b"k", pop_in_doubt="drop")
+        while len(await stored_names(site, b"k")) > 1:
+            assert await redis("LRANGE", "k", 0, -1) == [b"second"]
+        assert await redis("LPOP", "k", 5) == [b"second"]
+
+    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+
+def test_a_pop_and_a_move_that_are_repeated_at_a_new_home_find_their_claims():
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "a", "b", "c", "d")
+        pop = procedures.list_pop, b"k", COMMAND, b"1", b"2"
+        move = procedures.list_move, b"k", COMMAND[::-1].upper(), b"", b"other", b"1"
+        for _ in range(2):
+            assert (await at_home(site, *pop))[0] == [b"d", b"c"]
+            assert (await at_home(site, *move))[0] == [b"a"]
+            await replace_home(site)
+        assert await redis.pipeline("LRANGE k 0 -1", "LRANGE other 0 -1") == [[b"b"], [b"a"]]
+
+    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+
+@pytest.mark.parametrize("was_put", [False, True])
+def test_an_old_claim_of_a_move_is_completed_once(monkeypatch, was_put):
+    def fail(*_):
+        raise CommandError("the destination is out of reach", "NOREPLICAS")
+
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "job")
+        if was_put:
+            await at_home(site, procedures.list_move, b"k", COMMAND, b"", b"other", b"1")
+            assert await redis("LPOP", "other") == b"job"
+            assert await stored_names(site, b"other") == []
+        else:
+            with monkeypatch.context() as patch:
+                patch.setattr(claims, "deliver", fail)
+                assert (await redis("RPOPLPUSH", "k", "other")).text.startswith("UNCERTAIN")
+        await replace_home(site)
+        shorten_doubt(site, b"k", pop_in_doubt="drop")
+        while await stored_names(site, b"k"):
+            assert await redis("LLEN", "k") == 0
+        assert await redis("LRANGE", "other", 0, -1) == ([] if was_put else [b"job"])
+
+    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+
+def test_restored_claims_are_requeued_or_moved_unless_their_item_was_deleted():
+    async def test(site):
+        redis, host = site.connect(), site.redis.host
+        await redis("RPUSH", "k", "deleted")
+        before = host.clock.last
+        await redis.pipeline("DEL k", "RPUSH k kept")
+        now = host.clock.last
+        names = [list_entries.position(now + at, True, host.random) for at in range(1, 5)]
+        restored = [
+            Claim(COMMAND, b"deleted", before),
+            Claim(COMMAND, b"popped", now),
+            Claim(COMMAND, b"moved", now, Destination(b"other", names[3], now)),
+        ]
+        members = {name: claim.encoded() for name, claim in zip(names, restored, strict=False)}
+        await write_behind_the_home(site, b"k", members)
+        await replace_home(site)
+        while len(await stored_names(site, b"k")) > 3:  # The deleted item is not swept yet.
+            await redis("LLEN", "k")
+        await eventually(redis, [b"kept", b"popped"], "LRANGE", "k", 0, -1)
+        assert await redis("LRANGE", "other", 0, -1) == [b"moved"]
+
+    on_a_node(test, pop_in_doubt_ms=100)
+
+
+def test_a_pop_that_keeps_losing_its_items_gives_up(monkeypatch):
+    async def test(site):
+        redis, host = site.connect(), site.redis.host
+        await redis("RPUSH", "k", *range(10))
+        claiming, limits = claims.claiming, host.limits
+
+        def lose(home, item, claim):
+            yield from claiming(home, item, claim._replace(command=COMMAND))
+            seen = yield from claiming(home, item, claim)
+            host.limits = replace(limits, timeout_ms=0)
+            return seen
+
+        with monkeypatch.context() as patch:
+            patch.setattr(claims, "claiming", lose)
+            assert (await redis("LPOP", "k")).text.startswith("TRYAGAIN")
+        host.limits = limits
+        assert await redis("LPOP", "k") == b"1"
+
+    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+
+def test_a_pop_takes_a_limited_number_of_items_and_bytes(monkeypatch):
+    monkeypatch.setattr(lists, "POP_ITEMS_MAX", 300)
+    monkeypatch.setattr(list_memory, "CLAIMS_REMEMBERED_MAX", 10)
+
+    async def test(site):
+        redis, items = site.connect(), [b"%d" % number for number in range(600)]
+        assert await redis("RPUSH", "k", *items) == 600
+        assert await redis("LPOP", "k", 1 << 62) == items[:300]
+        monkeypatch.setattr(claims, "POP_BYTES_MAX", 1)
+        rest = await redis("LPOP", "k", 300)
+        assert 0 < len(rest) < 300 and rest == items[300 : 300 + len(rest)]
+        assert len(await stored_names(site, b"k")) == 300 - len(rest)
+
+    on_a_node(test)
+
+
+def test_a_client_that_has_left_takes_nothing():
+    async def test(site):
+        redis, waiter, popper = site.connect(), site.connect(), site.connect()
+        waiter.send(packed("BLPOP", "k", 0))
+        await until(lambda: site.redis.host.waiters.blocked)
+        waiter.close()
+        await until(lambda: not site.redis.host.waiters.blocked)
+        await redis("RPUSH", "k", "job")
+        popper.send(packed("LPOP", "k"))
+        popper.close()  # The pop has begun, so its claim must be given back.
+        await until(lambda: site.redis.is_idle)
+        assert await redis("LRANGE", "k", 0, -1) == [b"job"]
+
+    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+
+def test_a_push_wakes_a_chain_of_blocked_commands():
+    async def test(site):
+        mover, popper = site.connect(), site.connect()
+        mover.send(packed("BLMOVE", "a", "b", "LEFT", "RIGHT", 0))
+        popper.send(packed("BRPOP", "none", "b", 0))
+        await until(lambda: site.redis.host.waiters.blocked == 2)
+        await site.connect()("LPUSH", "a", "job")
+        assert [await mover.receive(), await popper.receive()] == [b"job", [b"b", b"job"]]
+
+    on_a_node(test)
+
+
+# ---- the home's memory -----------------------------------------------------------------------
+
+
+def test_a_pass_finds_an_item_that_arrives_behind_the_head():
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "a", "b")
+        early = (await stored_names(site, b"k"))[0]
+        assert await redis("LPOP", "k") == b"a"
+        await write_behind_the_home(site, b"k", {early[:9]: b"late"})
+        await eventually(redis, 2, "LLEN", "k")
+        assert await redis("LPOP", "k", 9) == [b"late", b"b"]
+
+    on_a_node(test)
+
+
+def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, monkeypatch):
+    monkeypatch.setattr(passes, "has_just_had_long_pass", lambda *_: False)
+
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "a", "b", "c")
+        first = await replace_home(site)
+        assert await redis.pipeline("LPOP k", "LPUSH k x y", "RPUSH k z") == [b"a", 4, 5]
+        await replace_home(site)
+        site.redis.host.lists = first
+        assert await redis("LLEN", "k") == 5
+        assert await redis("LRANGE", "k", 0, 9) == [b"y", b"x", b"b", b"c", b"z"]
+
+    on_a_node(test)
+
+
+def test_an_expiry_that_passes_while_the_home_looks_for_items_is_not_cancelled():
+    async def test(site):
+        redis, host = site.connect(), site.redis.host
+        await redis.pipeline("RPUSH k a", "PEXPIRE k 300")
+        before_ms = await redis("PEXPIRETIME", "k") - 1
+        await eventually(redis, 0, "EXISTS", "k")
+        retired = retire_if_empty(node_session(host, "default"), b"k", max(0, before_ms))
+        assert not await site.run_steps(retired)
+        assert await redis("LLEN", "k") == 0
+
+    on_a_node(test)
+
+
+def test_the_memory_follows_deletes_expiries_and_flushes(no_passes):
+    async def test(site):
+        redis = site.connect()
+        for removal in ("DEL k", "PEXPIRE k 1", "FLUSHDB", "SET k v PX 1"):
+            assert await redis("RPUSH", "k", "a", "b") == 2
+            await redis(*removal.split())
+            await eventually(redis, 0, "EXISTS", "k")
+            assert await redis.pipeline("LLEN k", "LPOP k", "LPUSHX k a") == [0, None, 0]
+        replies = await redis.pipeline("RPUSH k a", "EXPIRE k 900", "RPOPLPUSH k k", "PERSIST k")
+        assert replies == [1, 1, b"a", 1]
+        assert await redis.pipeline("EXPIRE k 900", "LPOP k", "RPUSH k b", "TTL k") == [
+            1, b"a", 1, -1,
+        ]  # fmt: skip
+
+    on_a_node(test)
+
+
+def test_the_length_stays_exact_while_passes_overlap_with_commands(monkeypatch, rng):
+    monkeypatch.setattr(passes, "is_pass_due", lambda *_: True)
+    monkeypatch.setattr(passes, "PAGE_ITEMS", 4)
+
+    async def test(site):
+        length = await site.connect()("RPUSH", "k", *range(150))
+
+        async def work():
+            nonlocal length
+            redis = site.connect()
+            for _ in range(25):
+                name = rng.choice(["LPUSH", "RPUSH", "LPOP", "RPOP"])
+                is_push = name.endswith("PUSH")
+                assert not isinstance(await redis(name, "k", *["x"] * is_push), Error)
+                length += 1 if is_push else -1
+
+        await asyncio.gather(*[work() for _ in range(6)])
+        await until(lambda: site.redis.is_idle)
+        with site.redis.host.lists.use("default", b"k") as memory:
+            assert (memory.length, memory.in_flight, memory.watches) == (length, {}, [])
+        assert len(await site.connect()("LRANGE", "k", 0, -1)) == length
+
+    on_a_node(test)
+
+
+def test_trimming_and_removing_work_across_pages():
+    async def test(site):
+        redis, items = site.connect(), [b"%d" % (number % 3) for number in range(900)]
+        await redis("RPUSH", "k", *items)
+        assert await redis.pipeline("LTRIM k 300 -271", "LREM k -100 1") == [b"OK", 100]
+        kept = items[300:330] + [each for each in items[330:630] if each != b"1"]
+        assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [len(kept), kept]
+        assert await redis("LRANGE", "k", 140, 150) == kept[140:151]
+
+    on_a_node(test)
+
+
+def test_a_node_remembers_a_limited_number_of_lists(monkeypatch):
+    monkeypatch.setattr(list_memory, "LISTS_REMEMBERED_MAX", 3)
+
+    async def test(site):
+        redis = site.connect()
+        for length in (1, 2):
+            assert await redis.pipeline(*[f"RPUSH k{n} a" for n in range(6)]) == [length] * 6
+        await until(lambda: site.redis.is_idle)
+        assert len(site.redis.host.lists) == 3
+
+    on_a_node(test)
+
+
+# ---- costs -----------------------------------------------------------------------------------
+
+USES = {
+    "queue": ("RPUSH k x", "LPOP k"),
+    "queue from the left": ("LPUSH k x", "RPOP k"),
+    "stack": ("RPUSH k x", "RPOP k"),
+    "moving window": ("LPUSH k x", "LTRIM k 0 2"),
+    "jobs in progress": ("RPUSH k x", "LREM k -1 x"),
+}
+
+
+@pytest.mark.parametrize("use", USES)
+def test_commands_do_not_read_the_tombstones_that_a_list_has_left(no_passes, use):
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "a", "b", "c")
+        requests = record_requests(site)
+        for _ in range(40):
+            await redis.pipeline(*USES[use])
+        written = {
+            each.key for each in requests if each.collection and type(each) is not ScanRequest
+        }
+        requests.clear()
+        await redis.pipeline(
+            "EXISTS k", "TYPE k", "LLEN k", "LRANGE k 0 10", "LINDEX k -1", *USES[use], "LPOP k 9",
+            "BRPOP k 0.001", "DEL k",
+        )  # fmt: skip
+        scans = [each for each in requests if type(each) is ScanRequest]
+        assert len(written) >= 40 and scans
+        for scan in scans:
+            assert scan.start.startswith(MEMBER_MARK + FIRST) and scan.end
+            assert sum(scan.start <= name < scan.end for name in written) <= 6
+
+    on_a_node(test)
+
+
+def test_consecutive_pushes_are_joined_and_get_their_own_replies():
+    async def test(site):
+        redis = site.connect()
+        await redis("RPUSH", "k", "a")
+        await until(lambda: site.redis.is_idle)
+        requests = record_requests(site)
+        assert await redis.pipeline("LPUSH k b", "LPUSH k c d", "LPUSH k e") == [2, 4, 5]
+        assert sum(getattr(each, "with_header", False) for each in requests) <= 2
+        too_large = ("RPUSH", "k", b"x" * (1_000 - CLAIM_BYTES + 1))
+        first, refused, last = await redis.pipeline("RPUSH k f", too_large, "RPUSH k g")
+        assert (first, last) == (6, 7) and "at most 936 bytes" in refused.text
+        assert b"".join(await redis("LRANGE", "k", 0, -1)) == b"edcbafg"
+
+    on_a_node(test, value_bytes=1_000)
+
+
+# ---- limits and rights -----------------------------------------------------------------------
+
+
+def test_the_largest_item_can_be_popped_and_is_moved_only_to_a_key_that_fits_its_claim():
+    async def test(site):
+        redis, item = site.connect(), b"\0" * (1_000 - CLAIM_BYTES)
+        await redis("RPUSH", "k", item)
+        assert "together" in (await redis("RPOPLPUSH", "k", "d" * 100)).text
+        assert await redis("LPOP", "k") == item
+
+    on_a_node(test, value_bytes=1_000)
+
+
+def test_a_move_to_another_type_leaves_the_source_as_it_is():
+    async def test(site):
+        redis = site.connect()
+        _, _, refused, left = await redis.pipeline(
+            "SET s v", "RPUSH k a", "RPOPLPUSH k s", "LLEN k"
+        )
+        assert refused.text.startswith("WRONGTYPE") and left == 1
+        assert await redis("RPOPLPUSH", "none", "s") is None
+
+    on_a_node(test)
+
+
+def test_a_push_needs_the_write_right_and_a_pop_or_a_move_both_rights():
+    def user(name, prefix, *roles):
+        rights = [Right(role=role, keyspace="default", prefix=prefix) for role in roles]
+        return User(name=name, rights=tuple(rights))
+
+    users = {
+        "writer": user("writer", b"", Role.WRITE),
+        "worker": user("worker", b"k", Role.READ, Role.WRITE),
+    }
+
+    async def test(site):
+        writer, worker = (site.connect(certificate("user", name)) for name in users)
+        assert await writer("RPUSH", "k", "a") == 1
+        for redis, line in ((writer, "LPOP k"), (writer, "LLEN k"), (worker, "RPOPLPUSH k x")):
+            assert (await redis(*line.split())).text.startswith("NOPERM"), line
+        assert await worker("RPOPLPUSH", "k", "k2") == b"a"
+
+    on_a_node(test, ALONE, users)
+
+
+def test_the_setting_for_items_in_doubt_reaches_the_command_line_as_a_number():
+    limits = Limits(pop_in_doubt="drop")
+    assert limits.overrides() == {"pop_in_doubt": 1}
+    assert Limits.from_overrides({"pop_in_doubt": 1.0}) == limits
