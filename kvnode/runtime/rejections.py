@@ -5,16 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvnode.redis.protocol.replies import CommandError, encode
-
 _HTTP_REQUEST = re.compile(rb"[A-Z]+ \S+ HTTP/\d")
-
-
-def error_line(message: str, code: str = "ERR") -> bytes:
-    """Return an encoded error, which is the same in RESP 2 and RESP 3."""
-    parts: list[bytes] = []
-    encode(CommandError(message, code), 2, parts)
-    return b"".join(parts)
 
 
 def http_error(web_port: int) -> bytes:
@@ -34,7 +25,8 @@ def plaintext_error(first: bytes, web_port: int) -> bytes:
     return http_error(web_port) if _HTTP_REQUEST.match(first) else _TLS_REQUIRED
 
 
-TOO_MANY_CLIENTS: Final = error_line("max number of clients reached")
-_TLS_REQUIRED: Final = error_line(
-    "this node requires TLS: use a rediss:// URL, or redis-cli --tls --cacert certs/ca.crt"
+TOO_MANY_CLIENTS: Final = b"-ERR max number of clients reached\r\n"
+_TLS_REQUIRED: Final = (
+    b"-ERR this node requires TLS: "
+    b"use a rediss:// URL, or redis-cli --tls --cacert certs/ca.crt\r\n"
 )

@@ -24,7 +24,8 @@ IMPURE_MODULES = frozenset((
     "asyncio", "concurrent", "ctypes", "grpc", "google", "io", "logging", "mmap", "multiprocessing",
     "os", "pathlib", "queue", "random", "rocksdict", "secrets", "select", "selectors", "shutil",
     "signal", "socket", "ssl", "subprocess", "sys", "tempfile", "threading", "time", "uuid",
-    "uvloop", "kvclient", "kvnode.cli", "kvnode.runtime", "kvnode.storage",
+    "uvloop", "kvclient", "kvnode.cli", "kvnode.lifecycle", "kvnode.redis",
+    "kvnode.runtime", "kvnode.storage",
 ))
 # fmt: on
 IMPURE_CALLS = frozenset(("open", "print", "input", "id", "hash", "exec", "eval", "__import__"))

@@ -182,7 +182,14 @@ def test_call_of_print_is_flagged() -> None:
 
 
 def test_only_the_cli_prints() -> None:
-    silent = ("kvnode/core", "kvnode/storage", "kvnode/runtime", "client/kvclient")
+    silent = (
+        "kvnode/core",
+        "kvnode/storage",
+        "kvnode/runtime",
+        "kvnode/redis",
+        "kvnode/lifecycle",
+        "client/kvclient",
+    )
     assert told(house.prints, modules(*silent)) == []
 
 

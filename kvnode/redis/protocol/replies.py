@@ -170,3 +170,10 @@ def _encode_all(replies: Iterable[Reply], protocol: int, out: list[bytes]) -> No
 
 
 _RESP3_MARKS: Final[dict[type, bytes]] = {Members: b"~", Push: b">"}
+
+
+def error_line(message: str, code: str = "ERR") -> bytes:
+    """Return an encoded error, which is the same in RESP 2 and RESP 3."""
+    parts: list[bytes] = []
+    encode(CommandError(message, code), 2, parts)
+    return b"".join(parts)

@@ -25,13 +25,13 @@ from kvnode.redis.execution.dispatch import WAVE_COMMANDS_MAX, Call, Wave, prepa
 from kvnode.redis.execution.resends import ResendGuard
 from kvnode.redis.procedures.driver import Driver
 from kvnode.redis.protocol.parser import CommandParser, HttpRequest, ProtocolError
-from kvnode.redis.protocol.replies import Reply, encode
+from kvnode.redis.protocol.replies import Reply, encode, error_line
 from kvnode.redis.state.logins import NOBODY
 from kvnode.redis.state.session import Session
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
-from kvnode.runtime.rejections import error_line, http_error
+from kvnode.runtime.rejections import http_error
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from kvnode.redis.commands.subscriber_counts import renew_cluster_clients
 from kvnode.redis.monitoring.spans import BeginTrace
 from kvnode.redis.procedures.driver import THIS_NODE, Driver
 from kvnode.redis.procedures.steps import Steps
-from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.protocol.replies import CommandError, error_line
 from kvnode.redis.server.connection import RedisConnection, Shared
 from kvnode.redis.server.grpc_streams import CommandStreams
 from kvnode.redis.server.metrics import new_stats
@@ -32,7 +32,7 @@ from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
-from kvnode.runtime.rejections import TOO_MANY_CLIENTS, error_line
+from kvnode.runtime.rejections import TOO_MANY_CLIENTS
 from kvnode.runtime.sockets import host_of, keep_alive
 
 log = logging.getLogger(__name__)
