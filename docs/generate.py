@@ -224,7 +224,7 @@ def python_page() -> Blocks:
     """Describe the public names of kvclient."""
     yield "# Python API"
     yield (
-        "This page lists the public classes of `kvclient`. The [client guide](../client.md) shows "
+        "This page lists the public classes of `kvclient`. The [client guide](../use/client.md) shows "
         "how to use them. The exceptions are in [Errors](errors.md), and the fields of `Bounds` "
         "are in [Limits](limits.md#client-settings)."
     )
@@ -249,7 +249,7 @@ def python_page() -> Blocks:
         if not issubclass(cls, kvclient.KVError | kvclient.Bounds):
             yield from class_blocks(cls, {})
     yield "## kvclient.testing"
-    yield "[Chaos testing](../chaos.md) shows how to test an application against a real cluster."
+    yield "[Chaos testing](../use/chaos.md) shows how to test an application against a real cluster."
     yield from class_blocks(kvclient.testing.Cluster, {})
 
 
@@ -260,8 +260,8 @@ def errors_page() -> Blocks:
     yield "# Errors"
     yield (
         "These are the exceptions of `kvclient`. All of them derive from [`KVError`](#kverror). "
-        "[Other languages](../other-languages.md) lists the gRPC status codes, and "
-        "[Troubleshooting](../troubleshooting.md) explains common messages."
+        "[Other languages](../use/other-languages.md) lists the gRPC status codes, and "
+        "[Troubleshooting](../operate/troubleshooting.md) explains common messages."
     )
     yield (
         "The table shows the usual `outcome` and `retry_safe` of each class. An individual error "
@@ -331,7 +331,7 @@ def cli_page() -> Blocks:
     """Describe every command."""
     yield "# CLI reference"
     yield (
-        "This page has the same content as `kvnode COMMAND --help`. The [CLI guide](../cli.md) "
+        "This page has the same content as `kvnode COMMAND --help`. The [CLI guide](../use/cli.md) "
         "explains the conventions and the exit statuses."
     )
     rows = [
@@ -368,7 +368,7 @@ def configuration_page() -> Blocks:
     yield "# Configuration"
     yield (
         "These are the settings of cluster.toml. `kvnode config --defaults` prints them as a "
-        "commented file. [Deployment](../deployment.md#changing-the-configuration) explains which "
+        "commented file. [Deployment](../operate/deployment.md#changing-the-configuration) explains which "
         "ones you can change later."
     )
     sections = {
@@ -449,7 +449,7 @@ def metrics_page() -> Blocks:
     yield (
         "Every node exports these metrics at `/metrics`, along with the standard `process_…` and "
         "`python_…` metrics. The certificate metrics exist only in a secured cluster. "
-        "[Monitoring](../monitoring.md) explains how to scrape them, and which matter most."
+        "[Monitoring](../operate/monitoring.md) explains how to scrape them, and which matter most."
     )
     rows = []
     for family in text_string_to_metric_families(scrape()):
@@ -479,7 +479,7 @@ def general_redis_differences() -> dict[str, str]:
     limits = Limits()
     return {
         "Data types": "Strings are kvnode's ordinary keys, and the other types are "
-        "[typed keys](../data-types.md), so every client sees the same data. "
+        "[typed keys](../redis/data-types.md), so every client sees the same data. "
         "The entries of collections are not visible.",
         "Durability": "A write is answered once w replicas have stored it, with the keyspace's "
         "[durability](../guarantees.md#durability). No key is ever evicted.",

@@ -1,6 +1,6 @@
 """The worker for Django, Flask-Session and redis-py. bench.redis_clients.scenario describes it.
 
-docs/redis-clients.md quotes the settings in this file, and a test compares the two.
+docs/redis/clients.md quotes the settings in this file, and a test compares the two.
 """
 
 from __future__ import annotations

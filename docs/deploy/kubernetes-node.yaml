@@ -1,5 +1,5 @@
 # The node n1 and its disk. For another node, replace every "n1" with its id.
-# See docs/deployment.md.
+# See docs/operate/deployment.md.
 # Each node has a StatefulSet of its own because all pods of one StatefulSet mount the same secrets,
 # and a pod must not have the private key of another node.
 apiVersion: apps/v1
@@ -33,7 +33,7 @@ spec:
             - --config=/etc/kvnode/cluster.toml
             - --data=/var/lib/kvnode/node
             - --log=json
-          # A node needs a whole core. Do not set a lower CPU limit; see docs/capacity.md.
+          # A node needs a whole core. Do not set a lower CPU limit; see docs/operate/capacity.md.
           resources:
             requests: {cpu: "1", memory: 1Gi}
           # /live succeeds while the node starts, rebuilds its store or waits to join, so Kubernetes

@@ -1,5 +1,5 @@
 # The objects that all nodes share. Create each node from kubernetes-node.yaml.
-# See docs/deployment.md.
+# See docs/operate/deployment.md.
 apiVersion: v1
 kind: Service
 metadata:

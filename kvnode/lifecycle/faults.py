@@ -8,7 +8,7 @@ directory are then read every 50 ms. Each holds a number of milliseconds, and a 
     sync_delay_ms     added to every sync of the write-ahead log
 
 A delayed sync is still a real sync. If a file holds no number, a warning is logged and the previous
-value stays in effect. See docs/chaos.md.
+value stays in effect. See docs/use/chaos.md.
 """
 
 from __future__ import annotations

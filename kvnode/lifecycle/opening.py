@@ -6,7 +6,7 @@ Invariants:
 - A rebuilt store is unproven, which means that it may be missing acknowledged writes. So is a store
   whose files changed after its clean stop.
 
-See docs/disk-failures.md.
+See docs/operate/disk-failures.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ An acknowledged write must also be on one of the replicas that a read asks. An e
 can break that, if it lowers r, or raises w so that only newer writes reached more replicas. This
 also makes the partitions unproven, so that the replicas synchronize before their reads count.
 
-See docs/disk-failures.md.
+See docs/operate/disk-failures.md.
 """
 
 from __future__ import annotations

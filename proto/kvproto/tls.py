@@ -11,7 +11,7 @@ Invariants:
 - TLS 1.2 is the minimum version.
 - Every connection authenticates with a full handshake.
 
-See docs/security.md.
+See docs/operate/security.md.
 """
 
 from __future__ import annotations

@@ -43,7 +43,9 @@ def db(trio):
 def test_the_scripts_of_the_cli_guide(trio):
     command = shlex.join([sys.executable, "-m", "kvnode.cli.main"])
     flags = f"--seeds {trio.seeds} --timeout {TIMEOUT_S}"
-    script = f'kvnode() {{ {command} "$@" {flags}; }}\n' + blocks("cli.md")["Conditional writes"]
+    script = (
+        f'kvnode() {{ {command} "$@" {flags}; }}\n' + blocks("use/cli.md")["Conditional writes"]
+    )
     done = subprocess.run(
         ["sh", "-c", script], env=environment(), capture_output=True, text=True, check=False
     )

@@ -123,13 +123,13 @@ def deployment(tmp_path_factory):
     home.mkdir()
     for file in DOCS.glob("deploy/kubernetes*.yaml"):
         shutil.copy(file, home)
-    text = block("deployment.md", "Kubernetes", "toml")
+    text = block("operate/deployment.md", "Kubernetes", "toml")
     nodes, ports = tomllib.loads(text)["node"], {}
     for port, node in enumerate(nodes, free_base(len(nodes))):
         ports[node["id"]] = port
         text = text.replace(node["address"], f"127.0.0.1:{port}")
     (home / "cluster.toml").write_text(text + NO_SUSPICION)
-    run_script(block("deployment.md", "Kubernetes", "sh"), home)
+    run_script(block("operate/deployment.md", "Kubernetes", "sh"), home)
     objects = [*yaml.safe_load_all((home / "created/objects.yaml").read_text())]
     made = Deployment(home, objects, ports)
     with ExitStack() as stack:
@@ -167,7 +167,7 @@ def deployment(tmp_path_factory):
 def test_the_upgrade_loop_applies_and_awaits_every_node(tmp_path):
     shutil.copy(DOCS / "deploy/kubernetes-node.yaml", tmp_path)
     (tmp_path / "created").mkdir()
-    run_script(block("upgrades.md", "Kubernetes", "sh"), tmp_path)
+    run_script(block("operate/upgrades.md", "Kubernetes", "sh"), tmp_path)
     objects = yaml.safe_load_all((tmp_path / "created/objects.yaml").read_text())
     applied = [each for each in objects if each["kind"] == "StatefulSet"]
     assert [node_of(each) for each in applied] == ["n1", "n2", "n3"]
@@ -196,7 +196,7 @@ def test_the_addresses_in_the_manual_are_the_names_of_the_pods(deployment):
         assert budget["spec"]["selector"]["matchLabels"].items() <= labels
         selectors.add(json.dumps(spec["selector"]))
         addresses[node_of(stateful_set)] = f"{name}-0.{spec['serviceName']}.default.svc:7001"
-    nodes = tomllib.loads(block("deployment.md", "Kubernetes", "toml"))["node"]
+    nodes = tomllib.loads(block("operate/deployment.md", "Kubernetes", "toml"))["node"]
     assert addresses == {node["id"]: node["address"] for node in nodes}
     assert len(selectors) == len(nodes)
 
@@ -213,8 +213,8 @@ def query(deployment, tmp_path_factory):
     """Follow the manual for Prometheus. Return a function that evaluates a query."""
     if shutil.which("prometheus") is None:
         pytest.skip("needs prometheus: apt-get install prometheus")
-    commands = block("monitoring.md", "Prometheus and Grafana", "sh")
-    settings = block("monitoring.md", "Prometheus and Grafana", "yaml")
+    commands = block("operate/monitoring.md", "Prometheus and Grafana", "sh")
+    settings = block("operate/monitoring.md", "Prometheus and Grafana", "yaml")
     for number, port in enumerate(deployment.ports.values(), 1):
         commands = commands.replace(f"10.0.0.{number}:7001", f"127.0.0.1:{port}")
         settings = settings.replace(f"10.0.0.{number}:8001", f"127.0.0.1:{port + HTTP_PORT_OFFSET}")

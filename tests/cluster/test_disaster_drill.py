@@ -1,4 +1,4 @@
-"""The disaster drill of docs/backup.md, and other restores into the cluster that it leaves."""
+"""The disaster drill of docs/operate/backup.md, and other restores into the cluster that it leaves."""
 
 from __future__ import annotations
 

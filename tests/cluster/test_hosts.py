@@ -1,6 +1,6 @@
 """Sets up a secured cluster by following the manual, on four network namespaces as machines.
 
-The commands are taken verbatim from docs/security.md. `ssh` is a script that enters a namespace, in
+The commands are taken verbatim from docs/operate/security.md. `ssh` is a script that enters a namespace, in
 which /srv/kvnode is that machine's own directory.
 """
 
@@ -23,7 +23,7 @@ from tests.support.nodes import environment, until
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/security.md").read_text()
+PAGE = (ROOT / "docs/operate/security.md").read_text()
 SRV = Path("/srv/kvnode")
 PATIENT_S = 60
 

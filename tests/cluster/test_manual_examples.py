@@ -22,18 +22,18 @@ from tests.support.nodes import environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 SCRIPT_PAGES = [
-    "client-data-types.md",
-    "installation.md",
-    "data-model.md",
-    "from-redis-or-cassandra.md",
-    "client.md",
-    "redis.md",
-    "redis-scripts.md",
-    "redis-recipes.md",
-    "other-languages.md",
-    "chaos.md",
+    "use/client-data-types.md",
+    "start/installation.md",
+    "start/data-model.md",
+    "start/from-redis-or-cassandra.md",
+    "use/client.md",
+    "redis/README.md",
+    "redis/scripts.md",
+    "redis/recipes.md",
+    "use/other-languages.md",
+    "use/chaos.md",
 ]
-PAGES = [*SCRIPT_PAGES, "patterns.md", "guarantees.md", "glossary.md", "README.md"]
+PAGES = [*SCRIPT_PAGES, "use/patterns.md", "guarantees.md", "glossary.md", "README.md"]
 
 
 def python_blocks(page):
@@ -70,13 +70,13 @@ def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypa
     ("page", "default_file", "expected_files"),
     [
         (
-            "patterns.md",
+            "use/patterns.md",
             "shop.py",
             ["shop.py", "api.py", "conftest.py", "test_shop.py", "test_shop_races.py"],
         ),
-        ("chaos.md", None, ["conftest.py", "test_failures.py"]),
+        ("use/chaos.md", None, ["conftest.py", "test_failures.py"]),
     ],
-    ids=["patterns.md", "chaos.md"],
+    ids=["use/patterns.md", "use/chaos.md"],
 )
 def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
     files = {}
@@ -99,7 +99,7 @@ def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
 
 
 def test_example_fault_schedule_is_valid():
-    (example,) = (e for e in examples((DOCS / "chaos.md").read_text()) if e.language == "toml")
+    (example,) = (e for e in examples((DOCS / "use/chaos.md").read_text()) if e.language == "toml")
     (fault,) = schedule.parse(example.text, ["n1", "n2", "n3"])
     assert (fault.kind, fault.nodes, fault.amount_ms) == ("slow", ("n3",), 200)
 
@@ -111,8 +111,8 @@ def test_every_example_is_run_or_marked_as_not_run(page):
         for example in examples((DOCS / page).read_text("utf-8"))
         if example.reason_not_run is None
     }
-    run = {"python"} if page in (*SCRIPT_PAGES, "patterns.md") else set()
-    assert languages <= (run | {"toml"} if page == "chaos.md" else run)
+    run = {"python"} if page in (*SCRIPT_PAGES, "use/patterns.md") else set()
+    assert languages <= (run | {"toml"} if page == "use/chaos.md" else run)
 
 
 @pytest.mark.parametrize("code", ["1 + 1  # 3", "print(1 + 1)  # 3", "two = 1 + 1  # 2"])

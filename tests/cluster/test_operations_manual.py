@@ -125,10 +125,10 @@ class Operator:
 
 @pytest.fixture(scope="module")
 def operator(tmp_path_factory):
-    """Deploy the three nodes of docs/deployment.md, and store some data."""
+    """Deploy the three nodes of docs/operate/deployment.md, and store some data."""
     with ExitStack() as stack:
         made = Operator(tmp_path_factory.mktemp("operations"), stack)
-        config = blocks("deployment.md", "toml")["Configuration and certificates"]
+        config = blocks("operate/deployment.md", "toml")["Configuration and certificates"]
         config = config.replace("[cluster]\n", "[cluster]\npartitions = 16\n")
         (made.home / "cluster.toml").write_text(made.localize(config) + LIMITS)
         made.run("kvnode certs")
@@ -145,7 +145,7 @@ REMOTE = "--seeds 10.0.0.1:7001 --certs certs"
 
 
 def test_the_data_commands_of_the_cli_guide(operator):
-    page = blocks("cli.md")
+    page = blocks("use/cli.md")
     (operator.home / "airports.csv").write_text("iata,name\nOSL,Oslo\n")
     (operator.home / "airports.json").write_text('[{"iata": "LIM", "name": "Lima"}]')
     operator.run(page["Keys and values"] + page["Import and export"], flags=REMOTE)
@@ -158,7 +158,7 @@ def test_the_data_commands_of_the_cli_guide(operator):
 def test_the_benchmark_commands_of_the_cli_guide(operator):
     """The later flags override those of the guide, so that each run is short and light."""
     light = "--keys 20 --in-flight 4 --warm 0.1 --seconds 0.1"
-    output = operator.run(blocks("cli.md")["Benchmarking"], flags=f"{REMOTE} {light}")
+    output = operator.run(blocks("use/cli.md")["Benchmarking"], flags=f"{REMOTE} {light}")
     assert {"a", "put", "get", "b"} <= {line.split()[0] for line in output.splitlines() if line}
 
 
@@ -174,13 +174,13 @@ def test_the_clients_of_the_security_guide_log_in(operator, monkeypatch):
         with kvclient.Client(*seeds, **options, timeout=60) as db:
             values.append(db.get("user:2"))
 
-    code = operator.localize(blocks("security.md", "python")["Clients"])
-    run_python(code, {"kvclient": SimpleNamespace(Client=read_as)}, DOCS / "security.md")
+    code = operator.localize(blocks("operate/security.md", "python")["Clients"])
+    run_python(code, {"kvclient": SimpleNamespace(Client=read_as)}, DOCS / "operate/security.md")
     assert values == [DATA["user:2"]] * 2
 
 
 def test_a_backup_is_rehearsed_and_undoes_a_mistaken_delete(operator):
-    page = blocks("backup.md")
+    page = blocks("operate/backup.md")
     operator.run(page.pop("Backup and disaster recovery"), flags=REMOTE)
     with operator.client() as db:
         keys = db.count()
@@ -203,7 +203,7 @@ def test_a_backup_is_rehearsed_and_undoes_a_mistaken_delete(operator):
 
 
 def test_the_scaling_guide_from_top_to_bottom(operator):
-    page = blocks("scaling.md")
+    page = blocks("operate/scaling.md")
     operator.run(page.pop("Scaling: adding, removing and replacing nodes"))
     adding = page.pop("Adding a node")
 

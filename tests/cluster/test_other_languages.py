@@ -1,4 +1,4 @@
-"""What docs/other-languages.md promises to gRPC clients: reflection, Go packages, size limits."""
+"""What docs/use/other-languages.md promises to gRPC clients: reflection, Go packages, size limits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvproto.messages import MESSAGE_BYTES_MAX
 from tests.support.nodes import Nodes
 from tests.support.wire import TIMEOUT_S, call
 
-MANUAL = (Path(__file__).resolve().parents[2] / "docs/other-languages.md").read_text()
+MANUAL = (Path(__file__).resolve().parents[2] / "docs/use/other-languages.md").read_text()
 VERSIONS = ("v1", "v1alpha")
 
 

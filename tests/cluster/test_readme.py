@@ -153,7 +153,7 @@ class Terminal:
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", pytest.param("docs/tutorial.md", marks=pytest.mark.slow)]
+    "page", ["README.md", pytest.param("docs/start/tutorial.md", marks=pytest.mark.slow)]
 )
 def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -> None:
     first, second = Terminal(clone), Terminal(clone)

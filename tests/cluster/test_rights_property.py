@@ -83,7 +83,7 @@ class Call(NamedTuple):
 
 
 class Model:
-    """The rights of one user, as docs/security.md describes them."""
+    """The rights of one user, as docs/operate/security.md describes them."""
 
     def __init__(self, rights: list[tuple[str, str, bytes]]) -> None:
         self.rights = rights

@@ -4,7 +4,7 @@ Two invariants are checked here:
 - 5-session-goes-on: a read covers everything that its session had seen when the read began.
 - 5-direct-is-agreed: r replicas returned the same digest for a read that had no coordinator.
 
-The session guarantees are described in docs/client.md.
+The session guarantees are described in docs/use/client.md.
 """
 
 from __future__ import annotations

@@ -291,7 +291,7 @@ class Client:
     def on_renounced(self, name: StorageKey, found: bytes) -> None:
         """Handle a session reset for a key, and check that no node still has the abandoned data.
 
-        From now on the session's reads only have to cover `found` (docs/client.md).
+        From now on the session's reads only have to cover `found` (docs/use/client.md).
         """
         seen, there = self.seen.get(name, NOTHING_SEEN), self.opened(name, found)
         if covers_all(there, seen):

@@ -1,4 +1,4 @@
-"""Runs the programs of docs/job-queues.md against a cluster, each in a process of its own."""
+"""Runs the programs of docs/redis/job-queues.md against a cluster, each in a process of its own."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.examples import examples, with_ports
 from tests.support.nodes import Nodes, environment
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs/job-queues.md"
+PAGE = ROOT / "docs/redis/job-queues.md"
 _RUN_EXAMPLE = (
     "import pathlib, sys; from tests.support.examples import run_python; "
     "run_python(sys.stdin.read(), {}, pathlib.Path('example'))"

@@ -73,7 +73,7 @@ def test_image_and_pod_run_as_the_same_user():
 
 
 def test_the_image_has_the_same_name_and_this_version_as_its_tag_everywhere():
-    manual = (DEPLOY.parent / "deployment.md").read_text()
+    manual = (DEPLOY.parent / "operate/deployment.md").read_text()
     named = re.findall(r"(?:--tag|image:) ([\w./:-]+)", IMAGE + PODS + manual)
     named += re.findall(r"^ +(\S*kvnode\S*) serve ", manual, re.MULTILINE)
     assert named == [f"localhost/kvnode:{kvnode.__version__}"] * 4

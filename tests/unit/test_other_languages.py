@@ -1,4 +1,4 @@
-"""Checks that the steps in docs/other-languages.md produce the published tokens."""
+"""Checks that the steps in docs/use/other-languages.md produce the published tokens."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from tests.support.murmur import murmur3
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/other-languages.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/use/other-languages.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| (.+) \| `(\".*\")` \| (.+) \| `([0-9a-f]{16})` \| (\d+) \|$", re.MULTILINE)
 VECTORS = ROW.findall(PAGE)
 

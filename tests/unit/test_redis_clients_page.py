@@ -1,4 +1,4 @@
-"""docs/redis-clients.md shows exactly the settings and versions that bench/redis_clients runs."""
+"""docs/redis/clients.md shows exactly the settings and versions that bench/redis_clients runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.examples import examples
 
 ROOT = Path(__file__).resolve().parents[2]
 WORKERS = ROOT / "bench/redis_clients"
-PAGE = (ROOT / "docs/redis-clients.md").read_text("utf-8")
+PAGE = (ROOT / "docs/redis/clients.md").read_text("utf-8")
 SOURCES = {"python": "worker.py", "js": "node/worker.mjs", "go": "go/main.go"}
 
 

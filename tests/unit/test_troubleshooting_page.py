@@ -1,4 +1,4 @@
-"""Every message that docs/troubleshooting.md quotes exists in the source."""
+"""Every message that docs/operate/troubleshooting.md quotes exists in the source."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_reworded_message_is_reported():
 
 @pytest.mark.slow
 def test_every_quoted_message_exists_in_the_source():
-    messages = quoted_messages((ROOT / "docs/troubleshooting.md").read_text())
+    messages = quoted_messages((ROOT / "docs/operate/troubleshooting.md").read_text())
     modules = [path for source in SOURCES for path in (ROOT / source).rglob("*.py")]
     source = [text for path in modules for text in texts(ast.parse(path.read_text()))]
     assert len(messages) >= 30

@@ -1,5 +1,5 @@
 // The worker for go-redis. bench/redis_clients/scenario.py describes its input and output.
-// docs/redis-clients.md quotes the settings in this file, and a test compares the two.
+// docs/redis/clients.md quotes the settings in this file, and a test compares the two.
 package main
 
 import (

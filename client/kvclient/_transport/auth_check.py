@@ -2,7 +2,7 @@
 
 Once a node has rejected the client and no node accepts it, pending operations fail at once with
 that error instead of waiting for their deadlines. A write that may have been applied stays
-uncertain. See docs/security.md.
+uncertain. See docs/operate/security.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Arguments take precedence over the environment. A password is only ever sent over TLS. The files are
 read when the client is created, because no retry or other node can make up for a missing file.
-See docs/security.md.
+See docs/operate/security.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@
         cluster.heal()
 
 The nodes are `kvnode` subprocesses; this package never imports the server's code. The pytest
-fixture is in `kvclient.testing.fixture`. See docs/chaos.md.
+fixture is in `kvclient.testing.fixture`. See docs/use/chaos.md.
 """
 
 from kvclient.testing.cluster import Cluster

@@ -9,7 +9,7 @@ Invariants:
 - Nodes are never restarted automatically, and only processes that this object started are touched.
 
 Network faults affect only the links between nodes: clients connect to nodes directly. See
-docs/chaos.md.
+docs/use/chaos.md.
 """
 
 from __future__ import annotations

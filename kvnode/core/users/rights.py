@@ -5,7 +5,7 @@ Invariants:
 - A user who is created with a deleted user's name is a different user (see `User.since`).
 
 kvnode.core.ring.user_changes changes users, and kvnode.runtime.access authenticates callers. See
-docs/security.md.
+docs/operate/security.md.
 """
 
 from __future__ import annotations

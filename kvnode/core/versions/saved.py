@@ -5,7 +5,7 @@
 
 Integers are little-endian, and versions are sorted by timestamp and write id. A counter is saved as
 its number, because the writers' totals mean nothing in another cluster. The same state gives the
-same bytes on every replica, and `saved_versions` inverts `packed`. See docs/backup.md.
+same bytes on every replica, and `saved_versions` inverts `packed`. See docs/operate/backup.md.
 
 The records of typed keys have a prefix before their versions. It begins with a count of 0, so
 release 0.2.0 rejects them as damaged, and cannot mistake a header for a value.

@@ -27,7 +27,7 @@ SCANNED_MEMBERS = 128
 """A command counts or skips fewer members than this without having summaries built."""
 SIZE: Final = Question()
 """Requests the number of all members, for which a summary needs no order."""
-_UNTIL: Final = "until the key has a [summary](../data-types.md#sizes-and-ranks)."
+_UNTIL: Final = "until the key has a [summary](../redis/data-types.md#sizes-and-ranks)."
 SIZE_COST: Final = f"Its time grows with its result {_UNTIL}"
 SKIP_COST: Final = f"Its time grows with the number of members that it skips {_UNTIL}"
 """These two sentences are for the command reference."""

@@ -2,7 +2,7 @@
 
 An entry is written by the node that received the request, whatever the outcome. It never contains a
 password or a password hash. Names and key prefixes appear as text, and no text that a caller
-chooses can end a line or forge another entry. docs/security.md describes the fields.
+chooses can end a line or forge another entry. docs/operate/security.md describes the fields.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Invariants:
 - A method that kvnode.runtime.access.route_permissions does not list is denied to everyone.
 - Every denial is reported to the caller and counted. It is also logged, except for repeats.
 
-See docs/security.md.
+See docs/operate/security.md.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ Invariants:
 - The limits are enforced by evicting old connections and never by refusing a new one, because a
   legitimate caller authenticates within milliseconds.
 
-docs/security.md states the resulting bound.
+docs/operate/security.md states the resulting bound.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules for rights, from the table in docs/security.md."""
+"""The rules for rights, from the table in docs/operate/security.md."""
 
 from __future__ import annotations
 

@@ -140,7 +140,7 @@ def test_chaos_command_prints_the_counterexample_that_the_manual_shows(tmp_path,
 
     summary, _, shown = capsys.readouterr().out.partition("verdict\tNOT SOUND\n")
     assert "non-linearizable keys\t1\n" in summary
-    manual = (Path(__file__).parents[3] / "docs" / "chaos.md").read_text(encoding="utf-8")
+    manual = (Path(__file__).parents[3] / "docs" / "use/chaos.md").read_text(encoding="utf-8")
     assert f"```text\n{shown}```" in manual
 
 

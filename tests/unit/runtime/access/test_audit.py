@@ -67,7 +67,7 @@ def test_an_entry_is_json_with_the_caller_and_the_request_but_no_password(logged
 
 
 def test_the_entry_in_the_manual_has_the_format_of_a_real_one(logged):
-    page = (Path(__file__).resolve().parents[4] / "docs/security.md").read_text("utf-8")
+    page = (Path(__file__).resolve().parents[4] / "docs/operate/security.md").read_text("utf-8")
     (shown,) = (json.loads(each.text) for each in examples(page) if each.language == "json")
     request = kv_pb2.ChangeTopologyRequest(id=b"\x5f\x0c", cluster_id=b"\x9e\x41")
     right = kv_pb2.Right(role="write", keyspace="carts", prefix=b"cart:")
