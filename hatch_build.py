@@ -2,7 +2,7 @@
 
 Every function of the extension also exists in Python, so
 a build that cannot compile it prints a warning and continues. With KVNODE_REQUIRE_EXTENSION=1 the
-build fails instead. Tests: tests/unit/test_packaging.py, tests/unit/test_extension.py.
+build fails instead. Tests: tests/tooling/test_packaging.py, tests/unit/test_extension.py.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ _VERSION_CHECK = re.compile(
 """The lines by which generated code refuses a runtime that is older than its generator.
 
 The client must run on its application's protobuf. The rest of the code is what protoc 29 generates
-too, and tests/cluster/test_client_package.py runs it on the oldest supported runtime.
+too, and tests/cluster/api/test_client_package.py runs it on the oldest supported runtime.
 """
 
 

@@ -1,4 +1,4 @@
 """The differential test: random Redis commands must get the same replies from kvnode and Redis.
 
-tests/cluster/test_redis_differential.py runs it.
+tests/cluster/redis/test_differential.py runs it.
 """

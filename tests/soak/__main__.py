@@ -51,25 +51,25 @@ class Job:
 
 
 def _rolling(name: str, kind: str) -> Job:
-    return Job(name, (f"tests/cluster/test_rolling.py::{ROLLING}[{kind}]",))
+    return Job(name, (f"tests/cluster/faults/test_rolling.py::{ROLLING}[{kind}]",))
 
 
-COMMAND = "tests/cluster/test_command.py"
-CONDITIONAL = "tests/cluster/test_conditional_load.py"
-HINTS = "tests/cluster/test_hints.py"
-LISTS = "tests/cluster/test_redis_lists.py"
-SLOW = "tests/cluster/test_slow_nodes.py"
+COMMAND = "tests/cluster/cli/test_command.py"
+CONDITIONAL = "tests/cluster/api/test_conditional_load.py"
+HINTS = "tests/cluster/faults/test_hints.py"
+LISTS = "tests/cluster/redis/test_lists.py"
+SLOW = "tests/cluster/faults/test_slow_nodes.py"
 MUTANTS = "tests/sim/test_mutants.py"
-RETURNING = "tests/cluster/test_returning.py"
+RETURNING = "tests/cluster/faults/test_returning.py"
 ROLLING = "test_rolling_faults_fail_no_operation_and_lose_no_data"
 JOBS = (
-    Job("main job", ("tests/cluster/test_main_job.py", "tests/cluster/test_readme.py")),
+    Job("main job", ("tests/cluster/faults/test_main_job.py", "tests/cluster/manual/test_readme.py")),
     Job("readiness", (f"{COMMAND}::test_up_starts_five_nodes_and_reports_the_startup_time",)),
-    Job("model", ("tests/cluster/test_model.py::test_consecutive_seeds_agree_with_the_model",)),
-    Job("crashes and power cuts", ("tests/cluster/test_crash.py",)),
-    Job("overload", ("tests/cluster/test_overload.py",)),
+    Job("model", ("tests/cluster/faults/test_model.py::test_consecutive_seeds_agree_with_the_model",)),
+    Job("crashes and power cuts", ("tests/cluster/faults/test_crash.py",)),
+    Job("overload", ("tests/cluster/faults/test_overload.py",)),
     Job("damaged, full and failing disks", (
-        "tests/cluster/test_damage.py", "tests/unit/storage/test_rebuild.py",
+        "tests/cluster/faults/test_damage.py", "tests/unit/storage/test_rebuild.py",
     )),
     _rolling("rolling kill", "kill"),
     _rolling("rolling pause", "pause"),
@@ -78,17 +78,17 @@ JOBS = (
     _rolling("rolling bridge", "bridge"),
     _rolling("rolling ring", "ring"),
     _rolling("rolling one-way cut", "cut"),
-    Job("changes", ("tests/cluster/test_growing.py",)),
-    Job("linearizability", ("tests/cluster/test_linearizable.py",)),
+    Job("changes", ("tests/cluster/membership/test_growing.py",)),
+    Job("linearizability", ("tests/cluster/faults/test_linearizable.py",)),
     Job("time bounds", (
-        "tests/cluster/test_dead_node.py", "tests/cluster/test_direct.py",
-        "tests/cluster/test_liveness.py", "tests/unit/client/test_closing.py",
+        "tests/cluster/faults/test_dead_node.py", "tests/cluster/faults/test_direct.py",
+        "tests/cluster/faults/test_liveness.py", "tests/unit/client/test_closing.py",
     )),
-    Job("one-way cut", ("tests/cluster/test_cut_off.py",)),
-    Job("listing", ("tests/cluster/test_reading_all.py",)),
-    Job("large collection", ("tests/cluster/test_thresholds.py",)),
+    Job("one-way cut", ("tests/cluster/faults/test_cut_off.py",)),
+    Job("listing", ("tests/cluster/faults/test_reading_all.py",)),
+    Job("large collection", ("tests/cluster/thresholds/test_collections.py",)),
     Job("size thresholds", (
-        "tests/cluster/test_thresholds_values.py", "tests/cluster/test_thresholds_versions.py",
+        "tests/cluster/thresholds/test_values.py", "tests/cluster/thresholds/test_versions.py",
     )),
     Job("slow disk", (f"{SLOW}::test_no_request_waits_for_a_single_slow_disk",)),
     Job("halted nodes", (
@@ -99,8 +99,8 @@ JOBS = (
         f"{RETURNING}::test_all_hints_are_delivered_under_load_within_the_rate_limit",
     )),
     Job("hint kills", (f"{HINTS}::test_acknowledged_hint_survives_a_power_cut_during_any_sync",)),
-    Job("same replies as Redis", ("tests/cluster/test_redis_differential.py",)),
-    Job("concurrent Redis clients", ("tests/cluster/test_redis_concurrent.py",)),
+    Job("same replies as Redis", ("tests/cluster/redis/test_differential.py",)),
+    Job("concurrent Redis clients", ("tests/cluster/redis/test_concurrent.py",)),
     Job("chords of Celery 5.5", module="tests.outside.celery_chords"),
     Job("Django's cache tests", outside=("django",)),
     Job("Django's cache tests with a node killed", outside=("django", "--kill")),
@@ -108,10 +108,10 @@ JOBS = (
     Job("redis-py's tests with RESP 3", outside=("redis-py-resp3",)),
     Job("rq's tests", outside=("rq",)),
     Job("Celery while nodes are killed", module="tests.soak.celery_kills"),
-    Job("users", ("tests/cluster/test_users.py",)),
-    Job("rights", ("tests/cluster/test_rights_property.py",)),
-    Job("session store", ("tests/cluster/test_sessions.py",)),
-    Job("rate limiter", ("tests/cluster/test_rate_limiter.py",)),
+    Job("users", ("tests/cluster/security/test_users.py",)),
+    Job("rights", ("tests/cluster/security/test_rights_property.py",)),
+    Job("session store", ("tests/cluster/api/test_sessions.py",)),
+    Job("rate limiter", ("tests/cluster/redis/test_rate_limiter.py",)),
     Job("queue with its home killed", (
         f"{LISTS}::test_every_job_reaches_one_worker_while_the_home_is_killed",
     )),

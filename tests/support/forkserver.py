@@ -13,7 +13,7 @@ Invariants:
   working directory and session.
 - A forked process can restart itself from its own command line.
 
-Normal startup is covered by tests/cluster/test_serve.py, test_command.py and test_readme.py, in
+Normal startup is covered by tests/cluster/cli/test_serve.py, test_command.py and test_readme.py, in
 which commands start the nodes.
 """
 

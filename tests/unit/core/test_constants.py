@@ -1,6 +1,6 @@
 """Tests that the formats can hold what the constants allow, and that settings are consistent.
 
-tests/unit/test_house.py checks that every setting has a unit, a range and a description.
+tests/tooling/test_house.py checks that every setting has a unit, a range and a description.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from kvproto import kv_pb2, page_pb2, peer_pb2
 from tests.support.nodes import free_base
 
 SERVED = (kv_pb2, page_pb2, peer_pb2, health_pb2, reflection_pb2)
-"""Every service on a node's port. tests/cluster/test_secured.py checks a real node."""
+"""Every service on a node's port. tests/cluster/security/test_secured.py checks a real node."""
 
 
 def test_every_grpc_method_has_a_permission():

@@ -1,0 +1,117 @@
+"""The client's own wheel (client/pyproject.toml), in an environment without the server.
+
+The environment gets only the declared dependencies, linked from the one that runs the tests. Only
+their oldest supported versions are downloaded.
+"""
+
+import importlib.metadata
+import re
+import subprocess
+import sys
+import sysconfig
+import tomllib
+import venv
+import zipfile
+from pathlib import Path
+
+import pytest
+
+import kvnode
+from kvclient.testing import Cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+ROOT = Path(__file__).parents[3]
+DEPENDENCIES = {
+    re.match(r"[\w-]+", requirement)[0]: requirement
+    for requirement in tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"][
+        "dependencies"
+    ]
+}
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory):
+    out = tmp_path_factory.mktemp("wheel")
+    build = f"from hatchling.build import build_wheel; print(build_wheel({str(out)!r}))"
+    name = subprocess.check_output([sys.executable, "-c", build], cwd=ROOT / "client", text=True)
+    return out / name.strip()
+
+
+@pytest.fixture(scope="module")
+def run_python(wheel, tmp_path_factory):
+    """Install the wheel in a new environment, and return a function that runs code there."""
+    home = tmp_path_factory.mktemp("environment")
+    venv.create(home, symlinks=True)
+    site = Path(sysconfig.get_path("purelib", "venv", {"base": home}))
+    with zipfile.ZipFile(wheel) as files:
+        files.extractall(site)
+    for name in DEPENDENCIES:
+        installed = importlib.metadata.distribution(name)
+        for top in {file.parts[0] for file in installed.files} - {"..", "__pycache__"}:
+            (site / top).symlink_to(installed.locate_file(top))
+
+    def run(code):
+        command = [home / "bin/python", "-I", "-c", code]
+        return subprocess.run(
+            command, env={"PATH": str(home / "bin")}, capture_output=True, text=True, check=False
+        )
+
+    return run
+
+
+def test_the_client_wheel_is_pure_python_and_has_the_servers_version(wheel):
+    assert wheel.name == f"kvclient-{kvnode.__version__}-py3-none-any.whl"
+
+
+def test_the_client_wheel_shares_no_path_with_the_servers_wheel(wheel):
+    with zipfile.ZipFile(wheel) as files:
+        names = set(files.namelist())
+    assert {name.partition("/")[0] for name in names} == {
+        "kvclient-packages",
+        "kvclient.pth",
+        f"kvclient-{kvnode.__version__}.dist-info",
+    }
+    assert {f"kvclient-packages/{each}/py.typed" for each in ("kvclient", "kvproto")} <= names
+
+
+def install_lower_bounds(target):
+    pins = [each.partition(",")[0].replace(">=", "==") for each in DEPENDENCIES.values()]
+    options = ["--no-cache-dir", "--no-compile", "--only-binary=:all:", "--retries=1"]
+    command = [sys.executable, "-m", "pip", "install", *options, f"--target={target}", *pins]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        pytest.skip(f"needs wheels of {pins} from a package index: {done.stderr[-200:]}")
+
+
+@pytest.mark.parametrize("versions", ["locked", "oldest"])
+def test_the_client_alone_reads_and_writes(run_python, versions, tmp_path):
+    if versions == "oldest":
+        install_lower_bounds(tmp_path)
+    with Cluster(1) as cluster:
+        done = run_python(f"""
+import sys
+sys.path.insert(0, {str(tmp_path)!r})
+import google.protobuf, hpack, mmh3
+for module in (google.protobuf, hpack, mmh3):
+    assert module.__file__.startswith(sys.path[0]) == {versions == "oldest"}
+import asyncio, importlib.util, kvclient
+assert not any(map(importlib.util.find_spec, ["kvnode", "grpc"]))
+with kvclient.Client({cluster.seeds!r}, timeout=60) as db:
+    db["key"] = b"value"
+    print(list(db.keys()), list(db.status()))
+    db.put_many(dict(small=b"1", large=bytes(1_000_000)))
+    assert len(db.get("large")) == 1_000_000
+    assert db.get_record("small").value == b"1"
+    assert db.incr("count") == db.next_number("sequence") == 1
+async def read():
+    async with kvclient.AsyncClient({cluster.seeds!r}, timeout=60) as db:
+        print(await db.get("key"))
+asyncio.run(read())
+""")
+    assert (done.stdout, done.stderr) == ("[b'key'] ['n1']\nb'value'\n", "")
+
+
+def test_the_test_kit_reports_that_the_server_is_not_installed(run_python):
+    error = run_python("from kvclient.testing import Cluster; Cluster(1)").stderr.splitlines()[-1]
+    assert "KitError" in error and "the kvnode server is not installed" in error

@@ -1,0 +1,121 @@
+"""Runs the examples of the manual's Start and Use pages.
+
+A Python block that follows a file name, such as "in `conftest.py`:", is written to that file and
+run by pytest. The other Python blocks of a page run in order, with shared globals, against one
+cluster. The README and the tutorial are typed by test_readme.py.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import redis
+
+from kvclient import Client
+from kvclient.testing import schedule
+from tests.support.examples import examples, run_python, with_ports
+from tests.support.nodes import environment
+
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+SCRIPT_PAGES = [
+    "use/client-data-types.md",
+    "start/installation.md",
+    "start/data-model.md",
+    "start/from-redis-or-cassandra.md",
+    "use/client.md",
+    "redis/README.md",
+    "redis/scripts.md",
+    "redis/recipes.md",
+    "use/other-languages.md",
+    "use/chaos.md",
+]
+PAGES = [*SCRIPT_PAGES, "use/patterns.md", "guarantees.md", "glossary.md", "README.md"]
+
+
+def python_blocks(page):
+    """Yield each Python block of a page, with the name of its file or None."""
+    text = (DOCS / page).read_text("utf-8")
+    for example in examples(text):
+        if example.language == "python" and example.reason_not_run is None:
+            introduction = text.splitlines()[example.line - 4]
+            named = re.search(r"`(\w+\.py)`:$", introduction)
+            yield example, named[1] if named else None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", SCRIPT_PAGES)
+def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    first_port = int(trio.local.addresses[0].rpartition(":")[2])
+    blocks = [example for example, file in python_blocks(page) if file is None]
+    assert blocks
+    names = {}
+    try:
+        for example in blocks:
+            run_python(with_ports(example.text, first_port), names, DOCS / page, example.line)
+    finally:
+        if isinstance(names.get("db"), Client):
+            names["db"].close()
+        for each in names.values():
+            if isinstance(each, redis.Redis):
+                each.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("page", "default_file", "expected_files"),
+    [
+        (
+            "use/patterns.md",
+            "shop.py",
+            ["shop.py", "api.py", "conftest.py", "test_shop.py", "test_shop_races.py"],
+        ),
+        ("use/chaos.md", None, ["conftest.py", "test_failures.py"]),
+    ],
+    ids=["use/patterns.md", "use/chaos.md"],
+)
+def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
+    files = {}
+    for example, file in python_blocks(page):
+        if name := file or default_file:
+            files[name] = files.get(name, "") + example.text + "\n\n"
+    assert list(files) == expected_files
+    for name, text in files.items():
+        (tmp_path / name).write_text(text, "utf-8")
+    result = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)],
+        cwd=tmp_path,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout[-6_000:] + result.stderr[-2_000:]
+
+
+def test_example_fault_schedule_is_valid():
+    (example,) = (e for e in examples((DOCS / "use/chaos.md").read_text()) if e.language == "toml")
+    (fault,) = schedule.parse(example.text, ["n1", "n2", "n3"])
+    assert (fault.kind, fault.nodes, fault.amount_ms) == ("slow", ("n3",), 200)
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_every_example_is_run_or_marked_as_not_run(page):
+    languages = {
+        example.language
+        for example in examples((DOCS / page).read_text("utf-8"))
+        if example.reason_not_run is None
+    }
+    run = {"python"} if page in (*SCRIPT_PAGES, "use/patterns.md") else set()
+    assert languages <= (run | {"toml"} if page == "use/chaos.md" else run)
+
+
+@pytest.mark.parametrize("code", ["1 + 1  # 3", "print(1 + 1)  # 3", "two = 1 + 1  # 2"])
+def test_wrong_or_misplaced_stated_value_fails(code):
+    with pytest.raises(AssertionError):
+        run_python(code, {}, Path("page.md"))

@@ -1,0 +1,56 @@
+"""`kvnode recover` after three of five nodes, or half of all disks, are permanently lost."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from shutil import rmtree
+
+import pytest
+
+import kvclient
+from tests.cluster.membership.test_members import members
+from tests.support.nodes import NO_SUSPICION, Nodes, until
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"k{number}" for number in range(300)]
+
+
+def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[..., Nodes]) -> None:
+    nodes = cluster(5, settings=NO_SUSPICION)
+    with nodes.client("n1") as db:
+        db.put_many(dict.fromkeys(KEYS, b"before"), w=3)
+        for node in ("n3", "n4", "n5"):
+            nodes.kill(node)
+        status, printed = nodes.run("recover", "--lost", "n2,n3,n4", "--yes")
+        assert (status, "n2 is reachable, so it is not lost" in printed) == (2, True), printed
+        status, printed = nodes.run("recover", "--lost", "n3,n4,n5", "--yes")
+        assert status == 0, printed
+        assert "Writes that only n3, n4 and n5 held" in printed
+        assert members(nodes) == {"n1": "up", "n2": "up"}, printed
+        found = db.get_many(KEYS)
+        assert 200 < found.count(b"before") < len(KEYS)
+        db.put_many(dict.fromkeys(KEYS, b"after"))
+        db.create_keyspace("carts")
+        assert db.get_many(KEYS) == [b"after"] * len(KEYS)
+        nodes.local.start(["n3"])
+        until(lambda: nodes.node("n3").process() is None, what="the end of who was given up")
+        assert db.get_many(KEYS) == [b"after"] * len(KEYS)
+
+
+def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[..., Nodes]) -> None:
+    nodes = cluster(4, settings=NO_SUSPICION)
+    with nodes.client("n1") as db:
+        db.put_many(dict.fromkeys(KEYS, b"v"))
+        status, printed = nodes.run("recover", "--yes")
+        assert (status, "a majority of the members remains" in printed) == (2, True), printed
+        for node in ("n3", "n4"):
+            nodes.kill(node)
+            rmtree(nodes.store(node))
+        nodes.start("n3", "n4")
+        with pytest.raises(kvclient.Unavailable, match="run `kvnode recover`"):
+            db.create_keyspace("carts", timeout=3)
+        status, printed = nodes.run("recover", "--yes")
+        assert status == 0, printed
+        assert members(nodes) == dict.fromkeys(nodes.ids, "up")
+        db.create_keyspace("carts")

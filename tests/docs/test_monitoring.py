@@ -1,0 +1,164 @@
+"""Tests of the Prometheus alerts and the Grafana dashboard in docs/deploy.
+
+`promtool` parses them as Prometheus would, and evaluates the alerts on example series. Those tests
+are skipped if it is missing; it is in Debian's package `prometheus`. tests/cluster/api/test_services.py
+checks that the metrics exist.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+DEPLOY = Path(__file__).resolve().parents[2] / "docs/deploy"
+ALERTS = DEPLOY / "alerts.yml"
+BOARD = json.loads((DEPLOY / "grafana.json").read_text())
+PROMTOOL = os.environ.get("PROMTOOL") or shutil.which("promtool")
+needs_promtool = pytest.mark.skipif(
+    PROMTOOL is None, reason="no promtool here: it is in Debian's package prometheus"
+)
+
+
+def promtool(*words: str | Path) -> None:
+    done = subprocess.run([PROMTOOL, *words], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@needs_promtool
+def test_alert_rules_are_valid():
+    promtool("check", "rules", ALERTS)
+
+
+@needs_promtool
+def test_dashboard_queries_are_valid_promql(tmp_path):
+    expressions = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
+    requested = [expression.replace("$__rate_interval", "5m") for expression in expressions]
+    rules = [{"record": f"board:{place}", "expr": each} for place, each in enumerate(requested)]
+    file = tmp_path / "board.yml"  # JSON is valid YAML.
+    file.write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
+    promtool("check", "rules", file)
+
+
+def series(name: str, values: str, **labels: str) -> dict[str, str]:
+    reported = ", ".join(f'{key}="{value}"' for key, value in {"job": "kvnode", **labels}.items())
+    return {"series": f"{name}{{{reported}}}", "values": values}
+
+
+def counted(outcome: str, values: str) -> dict[str, str]:
+    name = "kvnode_operation_duration_seconds_count"
+    return series(name, values, operation="put", outcome=outcome, instance="n1")
+
+
+def busy(share: float) -> list[dict[str, str]]:
+    """Return the series of three nodes that are each busy for this fraction of the time."""
+    return [
+        one
+        for instance in ("n1", "n2", "n3")
+        for one in (
+            series("kvnode_busy_seconds_total", f"0+{60 * share}x60", instance=instance),
+            series("kvnode_up", "1+0x60", instance=instance),
+        )
+    ]
+
+
+FIRING = "ALERTS{alertstate='firing'"
+PLAYS = {
+    "a node is gone": ([series("up", "0+0x60", instance="n1")], {"KvnodeDown"}),
+    "it refuses": ([series("kvnode_up", "0+0x60", instance="n1")], {"KvnodeRefuses"}),
+    "one in fifty fails": (
+        [counted("ok", "0+49x60"), counted("timeout", "0+1x60")],
+        {"KvnodeFails"},
+    ),
+    "wrong requests are no failure of ours": (
+        [counted("ok", "0+1x60"), counted("invalid_request", "0+9x60")],
+        set(),
+    ),
+    "a subscriber is too slow": (
+        [series("kvnode_redis_slow_subscribers_total", "0+1x60", instance="n1")],
+        {"KvnodeLosesMessages"},
+    ),
+    "two cannot do the work of three": (busy(0.6), {"KvnodeNoHeadroom"}),
+    "two can": (busy(0.5), set()),
+    "a node alone has no others": (busy(0.9)[:2], set()),
+    "a certificate ends in ten days": (
+        [series("kvnode_certificate_seconds_left", "864000-60x60", instance="n1")],
+        {"KvnodeCertificateEnds"},
+    ),
+    "the authority ends in twenty days": (
+        [series("kvnode_authority_seconds_left", "1728000-60x60", instance="n1")],
+        {"KvnodeAuthorityEnds"},
+    ),
+    "new certificate files are unusable": (
+        [series("kvnode_certificate_reload_failed", "1+0x60", instance="n1")],
+        {"KvnodeCertificateReloadFailed"},
+    ),
+    "a background job has failed": (
+        [series("kvnode_background_job_failures", "2+0x60", instance="n1", task="reaping")],
+        {"KvnodeBackgroundJobFailed"},
+    ),
+    "no background job has failed": (
+        [series("kvnode_background_job_failures", "0+0x60", instance="n1", task="reaping")],
+        set(),
+    ),
+    "a disk is nearly full": (
+        [
+            series("kvnode_disk_free_bytes", "5+0x60", instance="n1"),
+            series("kvnode_store_bytes", "95+0x60", instance="n1"),
+        ],
+        {"KvnodeDiskFills"},
+    ),
+}
+
+
+@pytest.mark.slow
+@needs_promtool
+def test_each_scenario_fires_exactly_its_expected_alerts(tmp_path):
+    names = [rule["alert"] for rule in alerts()]
+    played = [
+        {
+            "name": what,
+            "interval": "1m",
+            "input_series": given,
+            "promql_expr_test": [
+                {
+                    "expr": f"count({FIRING}, alertname='{name}'}}) or vector(0)",
+                    "eval_time": "59m",
+                    "exp_samples": [{"labels": "{}", "value": int(name in raised)}],
+                }
+                for name in names
+            ],
+        }
+        for what, (given, raised) in PLAYS.items()
+    ]
+    file = tmp_path / "plays.yml"
+    reported = {"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": played}
+    file.write_text(json.dumps(reported))
+    promtool("test", "rules", file)
+
+
+def alerts() -> list[dict[str, str]]:
+    """Return the name of each alert rule. Matching lines is enough, so no YAML parser is used."""
+    lines = ALERTS.read_text().splitlines()
+    return [{"alert": line.split()[-1]} for line in lines if "- alert:" in line]
+
+
+def test_every_alert_says_what_to_do():
+    rules = ALERTS.read_text().split("- alert:")[1:]
+    assert len(rules) >= 8
+    assert all("summary:" in rule and "action:" in rule for rule in rules)
+
+
+def test_dashboard_panels_do_not_overlap():
+    taken: dict[tuple[int, int], str] = {}
+    for panel in BOARD["panels"]:
+        at = panel["gridPos"]
+        assert at["x"] + at["w"] <= 24
+        for x in range(at["x"], at["x"] + at["w"]):
+            for y in range(at["y"], at["y"] + at["h"]):
+                assert taken.setdefault((x, y), panel["title"]) == panel["title"]
+    assert len({panel["id"] for panel in BOARD["panels"]}) == len(BOARD["panels"])
