@@ -1,7 +1,8 @@
 """The differences from Redis that the differential test tolerates.
 
 Each one quotes the `differences` of a command in the table, or else the general part of the
-compatibility page. tests/tooling/test_differential.py fails if that text no longer has the quotation.
+compatibility page. tests/tooling/test_differential.py fails if that text no longer has the
+quotation.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Tests of the Prometheus alerts and the Grafana dashboard in docs/deploy.
 
 `promtool` parses them as Prometheus would, and evaluates the alerts on example series. Those tests
-are skipped if it is missing; it is in Debian's package `prometheus`. tests/cluster/api/test_services.py
-checks that the metrics exist.
+are skipped if it is missing; it is in Debian's package `prometheus`.
+tests/cluster/api/test_services.py checks that the metrics exist.
 """
 
 from __future__ import annotations

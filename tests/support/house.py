@@ -1,8 +1,8 @@
 """Checks the source's syntax trees for project rules that ruff and import-linter cannot enforce.
 
 Each check is a pure function from source to faults, and each fault names its line.
-tests/tooling/test_house.py runs the checks, and also tries each one on a bad snippet. There is no data
-flow analysis, so a set that reaches a loop as a function's result is not detected.
+tests/tooling/test_house.py runs the checks, and also tries each one on a bad snippet. There is no
+data flow analysis, so a set that reaches a loop as a function's result is not detected.
 """
 
 from __future__ import annotations

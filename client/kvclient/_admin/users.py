@@ -1,6 +1,7 @@
 """Users and their permissions, and their conversion to and from protobuf messages.
 
-A password is sent only over TLS, to one node, which stores a slow hash of it. See docs/operate/security.md.
+A password is sent only over TLS, to one node, which stores a slow hash of it. See
+docs/operate/security.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Passes the caller's OpenTelemetry trace context on to the nodes.
 
 This module never imports OpenTelemetry. A program that has not imported it traces nothing, and pays
-one dictionary look-up per call. A trace that is not sampled is not sent. See docs/operate/monitoring.md.
+one dictionary look-up per call. A trace that is not sampled is not sent. See
+docs/operate/monitoring.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Sets up a secured cluster by following the manual, on four network namespaces as machines.
 
-The commands are taken verbatim from docs/operate/security.md. `ssh` is a script that enters a namespace, in
-which /srv/kvnode is that machine's own directory.
+The commands are taken verbatim from docs/operate/security.md. `ssh` is a script that enters a
+namespace, in which /srv/kvnode is that machine's own directory.
 """
 
 from __future__ import annotations

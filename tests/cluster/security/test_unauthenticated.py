@@ -1,7 +1,7 @@
 """What callers can cost a real node before they have authenticated.
 
-The bounds are those of docs/operate/security.md, "Limits before authentication". The tests look at the node
-from outside only. Run them with `-s` to see the figures.
+The bounds are those of docs/operate/security.md, "Limits before authentication". The tests look at
+the node from outside only. Run them with `-s` to see the figures.
 """
 
 from __future__ import annotations

@@ -205,7 +205,7 @@ def test_a_user_who_loses_a_right_while_blocked_leaves_the_item_to_the_next(queu
 def test_time_spent_blocked_is_not_latency(queue, monkeypatch):
     async def test(site):
         clock = SimpleNamespace(ns=0)
-        for module in ("dispatch", "stats", "typed.blocking"):
+        for module in ("execution.dispatch", "monitoring.stats", "typed.blocking"):
             monkeypatch.setattr(f"kvnode.redis.{module}.monotonic_ns", lambda: clock.ns)
         redis = await blocked(site)
         clock.ns = 10**9
