@@ -2,7 +2,7 @@
 
 Every test here is marked `cluster`, and a failure prints the tails of the nodes' logs. Each fixture
 kills its nodes at teardown. Nodes and commands start through the fork server
-(tests/support/forkserver.py). The helpers are in tests/support/nodes.py.
+(tests/support/processes/forkserver.py). The helpers are in tests/support/processes/nodes.py.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.forkserver import forking
-from tests.support.nodes import LIVING, NO_SUSPICION, Nodes
+from tests.support.processes.forkserver import forking
+from tests.support.processes.nodes import LIVING, NO_SUSPICION, Nodes
 
 Cluster = Callable[..., Nodes]
 

@@ -36,9 +36,9 @@ from kvnode.storage.port import (
     scan_all,
 )
 from tests.sim.disk import Disk
-from tests.support.memory_engine import MemoryEngine
-from tests.support.powercut import cut_power
-from tests.support.spaces import answer_scan
+from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.spaces import answer_scan
+from tests.support.processes.powercut import cut_power
 from tests.support.stores import copy_live, flip_bit, newest, put, put_staged
 
 

@@ -48,8 +48,8 @@ from kvnode.runtime.clock import now_us
 from kvnode.runtime.peers.codec import BadFrame
 from kvproto.messages import MESSAGE_BYTES_MAX
 from tests.sim import cluster as simulator
-from tests.support.nodes import NO_SUSPICION
-from tests.support.peer_frames import check_sendable
+from tests.support.core.peer_frames import check_sendable
+from tests.support.processes.nodes import NO_SUSPICION
 from tests.unit.core.builders import KEY
 from tests.unit.lifecycle.test_server import Cluster
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from kvclient.testing.ports import Ports
-from tests.support.nodes import until
-from tests.support.resp import packed
+from tests.support.clients.resp import packed
+from tests.support.processes.nodes import until
 
 Command = tuple[bytes, ...]
 _TIMEOUT_S = 120

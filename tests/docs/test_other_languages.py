@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.murmur import murmur3
+from tests.support.core.murmur import murmur3
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/use/other-languages.md").read_text(encoding="utf-8")

@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.model.replay import format_step, format_steps, parse_steps
 from tests.model.runner import Runner
 from tests.model.steps.base import Step
-from tests.support.forkserver import forking
+from tests.support.processes.forkserver import forking
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -13,7 +13,7 @@ from typing import Any
 import kvclient
 from kvclient.testing import Cluster
 from tests.model.reference.failure import Failure
-from tests.support.resp import Error, RespClient
+from tests.support.clients.resp import Error, RespClient
 
 _ERRORS = {
     "NOREPLICAS": kvclient.Unavailable,

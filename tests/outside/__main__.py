@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.outside import suites
 from tests.support.measurements import report_measurements
-from tests.support.nodes import NO_SUSPICION, Nodes
+from tests.support.processes.nodes import NO_SUSPICION, Nodes
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -13,8 +13,8 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.support.measurements import report_measurements
-from tests.support.nodes import NO_SUSPICION, Nodes
-from tests.support.spread_workers import check_celery_chords
+from tests.support.processes.nodes import NO_SUSPICION, Nodes
+from tests.support.workloads.spread_workers import check_celery_chords
 
 _CHORDS = 30
 

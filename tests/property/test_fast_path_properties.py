@@ -35,7 +35,7 @@ from kvnode.core.versions.record import (
 )
 from kvnode.core.writes.operation import Site
 from kvproto import parts
-from tests.support.c_writes import c_accept, c_put, needs_c
+from tests.support.core.c_writes import c_accept, c_put, needs_c
 from tests.unit.core.builders import (
     DEFAULT,
     KEY,

@@ -12,7 +12,7 @@ from kvnode.core.liveness.detector import FailureDetector
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant
 from kvnode.core.settings import Limits
-from tests.support.heartbeats import MINUTE_US, Pair
+from tests.support.core.heartbeats import MINUTE_US, Pair
 from tests.support.scale import scaled
 
 MOST = 3

@@ -35,8 +35,8 @@ from kvnode.storage.port import (
     check_changes,
 )
 from kvnode.storage.wal_tail import SequenceRange, find_hole
-from tests.support.fake_engine import FakeEngine
-from tests.support.spaces import Space, Spaces
+from tests.support.fakes.fake_engine import FakeEngine
+from tests.support.fakes.spaces import Space, Spaces
 
 PAGE_BYTES = 512
 """The unit that a disk writes or loses."""

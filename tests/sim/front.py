@@ -36,7 +36,7 @@ from tests.sim.host import CLUSTER_KEY, Host
 from tests.sim.listing import check_page
 from tests.sim.queues import Encode, ImmediateQueue
 from tests.sim.story import Broken
-from tests.support.list_pages import encode_page, list_of
+from tests.support.core.list_pages import encode_page, list_of
 
 if TYPE_CHECKING:
     from tests.sim.client_stream import Stream

@@ -110,7 +110,7 @@ reads and writes during conflict resolution.
 """
 
 _MODULES = (
-    "kvnode.core.", "kvnode.runtime.pump", "kvproto.counter_writers", "tests.support.spaces",
+    "kvnode.core.", "kvnode.runtime.pump", "kvproto.counter_writers", "tests.support.fakes.spaces",
     "tests.sim.",
 )  # fmt: skip
 

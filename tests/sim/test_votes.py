@@ -16,7 +16,7 @@ from tests.sim.story import Broken
 from tests.sim.test_cluster import cluster_of
 from tests.sim.test_transfers import is_still
 from tests.sim.votes import Votes
-from tests.support.topologies import born
+from tests.support.core.topologies import born
 
 S = 1_000_000
 FIRST, SECOND = Round(1, 7), Round(2, 5)

@@ -46,8 +46,8 @@ from tests.sim.network import Way
 from tests.sim.queues import Encode, ImmediateQueue
 from tests.sim.story import Broken
 from tests.sim.wire import Wire
+from tests.support.core.peer_frames import batches
 from tests.support.headers import Header
-from tests.support.peer_frames import batches
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster

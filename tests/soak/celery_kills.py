@@ -19,9 +19,9 @@ from pathlib import Path
 
 import redis
 
-from tests.support.job_queues import Programs
 from tests.support.measurements import report_measurements
-from tests.support.nodes import NO_SUSPICION, Nodes
+from tests.support.processes.nodes import NO_SUSPICION, Nodes
+from tests.support.workloads.job_queues import Programs
 
 STALL_S = 90
 """How long to wait for any further task."""

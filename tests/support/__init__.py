@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""Code that several test files share. A test file never imports from another test file."""

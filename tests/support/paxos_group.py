@@ -20,7 +20,7 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.storage.port import check_changes
-from tests.support.peer_frames import check_sendable
+from tests.support.core.peer_frames import check_sendable
 
 
 def initial_topology(nodes: int) -> Topology:

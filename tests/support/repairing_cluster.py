@@ -22,7 +22,7 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.settings import Limits
 from kvnode.runtime.events import as_events
 from tests.support.conditional_cluster import ConditionalCluster
-from tests.support.spaces import Spaces
+from tests.support.fakes.spaces import Spaces
 from tests.unit.core.builders import CLUSTER_KEY, SECOND_US
 
 

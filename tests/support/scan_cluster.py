@@ -41,8 +41,8 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from kvnode.runtime.events import as_events
-from tests.support.peer_frames import check_sendable
-from tests.support.spaces import Spaces
+from tests.support.core.peer_frames import check_sendable
+from tests.support.fakes.spaces import Spaces
 from tests.unit.core.builders import CLUSTER_KEY, DEFAULT, NOW, SECOND_US, WALL_MS
 
 SESSION = 4

@@ -34,9 +34,9 @@ from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import decode, encode
 from kvnode.storage.port import check_changes
-from tests.support.peer_frames import check_sendable
-from tests.support.services import tick
-from tests.support.spaces import answer_scan
+from tests.support.core.peer_frames import check_sendable
+from tests.support.core.services import tick
+from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import KEY, NOW, WALL_MS, topology
 
 LIMITS = Limits(settle_after_ms=1_000)

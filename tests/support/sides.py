@@ -43,9 +43,9 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, covers, find, join
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
-from tests.support.peer_frames import check_sendable
-from tests.support.services import registry, tick
-from tests.support.spaces import Spaces
+from tests.support.core.peer_frames import check_sendable
+from tests.support.core.services import registry, tick
+from tests.support.fakes.spaces import Spaces
 
 BITS = 1
 

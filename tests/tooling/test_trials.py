@@ -10,7 +10,7 @@ import pytest
 from kvclient.testing.history import Recorder, read
 from kvclient.testing.run import Outcome, judged
 from kvclient.testing.workloads import Load
-from tests.support import trials
+from tests.support.workloads import trials
 
 
 class Folder:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import hatch_build
-from tests.support.nodes import environment
+from tests.support.processes.nodes import environment
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADERS = Path(sysconfig.get_path("include"))

@@ -15,7 +15,7 @@ from kvproto.address import read_address
 from kvproto.frames import END_STREAM, PREFACE, Kind, ProtocolError, frame
 from kvproto.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
-from tests.support.c_writes import c_accept, c_put, needs_c
+from tests.support.core.c_writes import c_accept, c_put, needs_c
 from tests.unit.core.builders import CLUSTER_KEY, KEY, put, record, version
 from tests.unit.runtime.builders import validator
 

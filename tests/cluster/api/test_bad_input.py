@@ -23,9 +23,10 @@ from kvnode.core.keys import encode_key
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
 from kvproto import kv_pb2
-from tests.support import seeds, wire
-from tests.support.nodes import Nodes, until
-from tests.support.wire import Refusal, Stream, call
+from tests.support import seeds
+from tests.support.clients import wire
+from tests.support.clients.wire import Refusal, Stream, call
+from tests.support.processes.nodes import Nodes, until
 
 _GROWTH_MAX = 32 << 20
 _NODE = "n1"

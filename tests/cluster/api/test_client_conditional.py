@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import kvclient
-from tests.support.nodes import Nodes
+from tests.support.processes.nodes import Nodes
 
 TIMEOUT_S = 60
 

@@ -9,7 +9,7 @@ import pytest
 import kvclient
 from kvproto import kv_pb2
 from kvproto.kv_pb2_grpc import KVStub
-from tests.support.nodes import Nodes, until, wait_for_topology
+from tests.support.processes.nodes import Nodes, until, wait_for_topology
 
 KEYS = [f"2026-12-23T10:{number:03}" for number in range(300)]
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 import kvclient
-from tests.support.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, until, wait_for_topology
+from tests.support.processes.nodes import (
+    NO_SUSPICION,
+    PATIENT_CLIENT,
+    Nodes,
+    until,
+    wait_for_topology,
+)
 
 pytestmark = pytest.mark.slow
 

@@ -16,11 +16,11 @@ import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import SERVE
-from tests.support import measured_node
-from tests.support.conditional_load import STUCK_S, TIMEOUT_S, busiest_proposer, calling
 from tests.support.measurements import report_measurements
-from tests.support.nodes import Nodes, until, wait_for_topology
+from tests.support.processes import measured_node
+from tests.support.processes.nodes import Nodes, until, wait_for_topology
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
+from tests.support.workloads.conditional_load import STUCK_S, TIMEOUT_S, busiest_proposer, calling
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from kvclient import Right
 from kvclient._calls.members import GROUP_MEMBERS
 from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
-from tests.support.callers import KV, PASSWORD, Caller, client_of
-from tests.support.nodes import until, wait_for_topology
+from tests.support.clients.callers import KV, PASSWORD, Caller, client_of
+from tests.support.processes.nodes import until, wait_for_topology
 
 pytestmark = pytest.mark.slow
 

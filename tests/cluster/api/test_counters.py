@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import kvclient
-from tests.support.nodes import Nodes
+from tests.support.processes.nodes import Nodes
 
 _WORKERS = 40
 _EACH = 60

@@ -12,7 +12,7 @@ import pytest
 
 import kvclient
 from kvnode.runtime.settings import config
-from tests.support.nodes import Nodes, until, wait_for_topology
+from tests.support.processes.nodes import Nodes, until, wait_for_topology
 
 KEYS = [f"k{number}" for number in range(300)]
 

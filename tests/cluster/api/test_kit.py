@@ -24,7 +24,7 @@ from kvclient.testing.run import run
 from kvclient.testing.schedule import Fault
 from kvclient.testing.shapes import Flow, flows_between
 from kvclient.testing.workloads import KEYSPACES, WORKLOADS, Load, Tally
-from tests.support.nodes import environment, until
+from tests.support.processes.nodes import environment, until
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from kvnode.storage import chunks
 from kvnode.storage.engine import open_read_only
 from tests.cluster.faults.test_hints import are_alone, keys_of, pending
 from tests.cluster.membership.test_members import grown
-from tests.support.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.nodes import Nodes, finished, output, until
+from tests.support.processes.nodes import Nodes, finished, output, until
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 import kvclient
 from kvproto import kv_pb2, kv_pb2_grpc, parts
 from kvproto.expiry import NEVER
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvproto import kv_pb2
-from tests.support.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 import kvclient
-from tests.support.nodes import Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 pytestmark = pytest.mark.slow
 

@@ -22,9 +22,9 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 
 import kvclient
 from kvproto import kv_pb2
-from tests.support import wire
-from tests.support.nodes import Nodes, until
-from tests.support.wire import Refusal, Stream, call
+from tests.support.clients import wire
+from tests.support.clients.wire import Refusal, Stream, call
+from tests.support.processes.nodes import Nodes, until
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING

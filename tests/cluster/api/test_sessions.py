@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.disks import on_small_disks, used_mib
 from tests.support.measurements import report_measurements
-from tests.support.nodes import Nodes, until
+from tests.support.processes.disks import on_small_disks, used_mib
+from tests.support.processes.nodes import Nodes, until
 from tests.support.scale import lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
-from tests.support.sessions import Sessions
+from tests.support.workloads.sessions import Sessions
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import math
 
 import kvclient
 from kvproto import kv_pb2, kv_pb2_grpc
-from tests.support.nodes import Nodes
+from tests.support.processes.nodes import Nodes
 
 
 def test_touch_changes_the_ttl_and_keeps_the_value(survivors: Nodes) -> None:

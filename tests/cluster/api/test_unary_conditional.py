@@ -8,8 +8,8 @@ import pytest
 
 from kvnode.core.settings import Limits
 from kvproto import kv_pb2 as pb
-from tests.support.nodes import NO_SUSPICION
-from tests.support.wire import conditional
+from tests.support.clients.wire import conditional
+from tests.support.processes.nodes import NO_SUSPICION
 
 pytestmark = pytest.mark.slow
 

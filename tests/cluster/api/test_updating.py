@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 import kvclient
-from tests.support.nodes import Nodes
+from tests.support.processes.nodes import Nodes
 
 pytestmark = pytest.mark.slow
 

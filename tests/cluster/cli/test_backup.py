@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.backup.folder import BackupFolder
-from tests.support.nodes import Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 Cluster = Callable[..., Nodes]
 _BRISK = "\n[limits]\nsettle_after_ms = 300\nexchange_interval_ms = 500\n"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import Nodes, environment
+from tests.support.processes.nodes import Nodes, environment
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,7 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
 from kvnode.cli.load import chaos as command_module
 from kvnode.cli.main import main
-from tests.support.nodes import environment, until
+from tests.support.processes.nodes import environment, until
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support import tripwire
-from tests.support.nodes import free_base, until, without_progress
+from tests.support.processes import tripwire
+from tests.support.processes.nodes import free_base, until, without_progress
 from tests.support.scale import soak_bound
 
 pytestmark = pytest.mark.slow

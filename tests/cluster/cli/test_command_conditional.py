@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvnode.cli.main import main
 from tests.cluster.manual.test_operations_manual import blocks
-from tests.support.nodes import environment, wait_for_topology
+from tests.support.processes.nodes import environment, wait_for_topology
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import Nodes
+from tests.support.processes.nodes import Nodes
 
 pytestmark = pytest.mark.slow
 

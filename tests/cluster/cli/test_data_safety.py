@@ -19,7 +19,7 @@ import pytest
 import kvclient
 from kvnode.cli.backup.folder import BackupFolder
 from kvproto import parts
-from tests.support.nodes import finished, until, without_progress
+from tests.support.processes.nodes import finished, until, without_progress
 
 pytestmark = pytest.mark.slow
 

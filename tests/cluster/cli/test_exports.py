@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import Nodes, wait_for_topology
+from tests.support.processes.nodes import Nodes, wait_for_topology
 
 TABLE = "Customers;;\r\n\r\nKey;Value;Expires\r\nuser:1;Ada;\r\nuser:2;'007;2100-01-01T00:00Z\r\n"
 

@@ -18,9 +18,9 @@ from kvnode.cli.exports.from_redis import connection, copying
 from kvnode.cli.exports.from_redis.reading import FIRST_PAGE_MEMBERS, PIECE_BYTES
 from kvnode.cli.main import main
 from tests.differential.wire import redis_server
-from tests.support.callers import PASSWORD
-from tests.support.nodes import wait_for_topology
-from tests.support.resp import RespClient
+from tests.support.clients.callers import PASSWORD
+from tests.support.clients.resp import RespClient
+from tests.support.processes.nodes import wait_for_topology
 
 pytestmark = [
     pytest.mark.slow,

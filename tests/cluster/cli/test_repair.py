@@ -10,9 +10,9 @@ import pytest
 from kvnode.cli.main import main
 from kvnode.core.antientropy import schedule
 from kvnode.core.keys import encode_key, partition_of_key
-from tests.support import lowered_node
-from tests.support.load import missing_on
-from tests.support.nodes import Nodes, until
+from tests.support.processes import lowered_node
+from tests.support.processes.nodes import Nodes, until
+from tests.support.workloads.load import missing_on
 
 pytestmark = pytest.mark.slow
 

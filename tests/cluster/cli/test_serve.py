@@ -20,7 +20,7 @@ import pytest
 import rocksdict
 
 from kvnode.storage.rocks import COLUMNS
-from tests.support.nodes import Nodes, environment, finished, free_base, until
+from tests.support.processes.nodes import Nodes, environment, finished, free_base, until
 
 Cluster = Callable[..., Nodes]
 

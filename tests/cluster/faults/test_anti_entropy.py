@@ -18,10 +18,10 @@ from kvclient.testing import Cluster
 from kvnode.core.batch import WriteBatch
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.storage.engine import open_engine
-from tests.support.journaled import journal_of, program
-from tests.support.load import Writers
-from tests.support.nodes import NO_SUSPICION, Nodes, until
-from tests.support.powercut import cut_power
+from tests.support.processes.journaled import journal_of, program
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.powercut import cut_power
+from tests.support.workloads.load import Writers
 
 BRISK = NO_SUSPICION + "exchange_interval_ms = 500\nexchange_grace_ms = 300\nmax_skew_ms = 1000\n"
 """Writes bypass a suspected replica, and anti-entropy would then have keys to repair."""

@@ -14,9 +14,9 @@ import pytest
 
 from kvnode.core.jobs import failures
 from kvnode.core.jobs.failures import JobName
-from tests.support import lowered_node
-from tests.support.buggy_node import BAD_REPAIR, INVALID_SCAN, PROGRAM, bugs_of
-from tests.support.nodes import finished, until
+from tests.support.processes import lowered_node
+from tests.support.processes.buggy_node import BAD_REPAIR, INVALID_SCAN, PROGRAM, bugs_of
+from tests.support.processes.nodes import finished, until
 
 DATA = {f"key{number}": b"value %d" % number for number in range(500)}
 

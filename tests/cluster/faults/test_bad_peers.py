@@ -20,8 +20,8 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
 from kvproto import kv_pb2, peer_pb2
 from tests.support import seeds
-from tests.support.nodes import Nodes
-from tests.support.wire import Refusal, Stream, call
+from tests.support.clients.wire import Refusal, Stream, call
+from tests.support.processes.nodes import Nodes
 
 _NODE, _ME = "n1", "n3"
 _FAR_OFF = 60_000

@@ -2,7 +2,8 @@
 
 A killed process loses nothing that reached the page cache, so a kill alone cannot reveal a missing
 sync. The power-cut tests therefore remove some or all of the unsynced tail of each log
-(tests/support/powercut.py). One test confirms that this catches a node that does not sync.
+(tests/support/processes/powercut.py). One test confirms that this catches a node that does not
+sync.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ import pytest
 
 from kvnode.core.keys import encode_key, partition_of_key
 from tests.support import seeds
-from tests.support.journaled import journal_of, program, trouble_of
-from tests.support.load import Writers, acked_by, missing_on
-from tests.support.nodes import Nodes, until
-from tests.support.powercut import cut_power
+from tests.support.processes.journaled import journal_of, program, trouble_of
+from tests.support.processes.nodes import Nodes, until
+from tests.support.processes.powercut import cut_power
 from tests.support.scale import scaled
 from tests.support.stores import flip_bit, newest
+from tests.support.workloads.load import Writers, acked_by, missing_on
 
 Cluster = Callable[..., Nodes]
 

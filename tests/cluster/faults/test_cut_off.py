@@ -19,11 +19,11 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.shapes import groups_of
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
+from tests.support.clients.wire import Refusal, call
 from tests.support.measurements import report_measurements
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 from tests.support.scale import lasting, scaled, soak_bound
-from tests.support.trials import changes, most_in_a_minute, run_trial
-from tests.support.wire import Refusal, call
+from tests.support.workloads.trials import changes, most_in_a_minute, run_trial
 
 pytestmark = pytest.mark.slow
 

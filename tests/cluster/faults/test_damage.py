@@ -21,14 +21,15 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.storage.engine import open_engine
 from kvproto import kv_pb2
-from tests.support import seeds, syncfault
-from tests.support.journaled import journal_of, program, trouble_of
-from tests.support.load import Writers, acked_by, missing_on
-from tests.support.nodes import NO_SUSPICION, Nodes, until
-from tests.support.powercut import cut_power
+from tests.support import seeds
+from tests.support.clients.wire import Refusal, call
+from tests.support.processes import syncfault
+from tests.support.processes.journaled import journal_of, program, trouble_of
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.powercut import cut_power
 from tests.support.scale import scaled
 from tests.support.stores import flip_bit, small_disk
-from tests.support.wire import Refusal, call
+from tests.support.workloads.load import Writers, acked_by, missing_on
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 import kvclient
-from tests.support.nodes import Nodes
+from tests.support.processes.nodes import Nodes
 from tests.support.scale import soak_bound
 
 _WORKERS = 200

@@ -8,7 +8,7 @@ import pytest
 
 import kvclient
 from kvclient._routing import direct_reads
-from tests.support.nodes import PATIENT_CLIENT, Nodes
+from tests.support.processes.nodes import PATIENT_CLIENT, Nodes
 from tests.support.scale import soak_bound
 
 pytestmark = pytest.mark.slow

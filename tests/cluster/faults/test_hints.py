@@ -21,12 +21,12 @@ from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.versions.record import decode
 from kvnode.storage.engine import open_read_only
 from kvproto import kv_pb2
-from tests.support.journaled import journal_of, program, trouble_of
-from tests.support.load import missing_on
-from tests.support.nodes import Nodes, finished, output, until
-from tests.support.powercut import cut_power
+from tests.support.clients.wire import Refusal, call
+from tests.support.processes.journaled import journal_of, program, trouble_of
+from tests.support.processes.nodes import Nodes, finished, output, until
+from tests.support.processes.powercut import cut_power
 from tests.support.scale import is_soak
-from tests.support.wire import Refusal, call
+from tests.support.workloads.load import missing_on
 
 Cluster = Callable[..., Nodes]
 

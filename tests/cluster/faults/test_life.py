@@ -19,10 +19,10 @@ import grpc
 import pytest
 
 from kvproto import kv_pb2, peer_pb2
-from tests.support import wire
-from tests.support.load import Writers, acked_by, missing_on
-from tests.support.nodes import Nodes, environment, finished, free_base, until
-from tests.support.wire import Refusal, Stream, call
+from tests.support.clients import wire
+from tests.support.clients.wire import Refusal, Stream, call
+from tests.support.processes.nodes import Nodes, environment, finished, free_base, until
+from tests.support.workloads.load import Writers, acked_by, missing_on
 
 pytestmark = pytest.mark.slow
 

@@ -23,7 +23,7 @@ from kvclient.testing.schedule import NEWCOMERS, by_chance
 from kvclient.testing.workloads import Load, Tally
 from tests.support import porcupine, register_histories
 from tests.support.measurements import report_measurements
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 from tests.support.scale import is_soak, lasting
 from tests.support.seeds import derive, run_seed
 

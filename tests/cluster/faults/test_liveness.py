@@ -19,7 +19,7 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from kvnode.cli.main import main
-from tests.support.nodes import NO_SUSPICION, environment, until
+from tests.support.processes.nodes import NO_SUSPICION, environment, until
 from tests.support.scale import scaled, soak_bound
 
 pytestmark = pytest.mark.slow

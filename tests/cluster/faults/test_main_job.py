@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import tripwire
-from tests.support.nodes import Nodes, finished, output, until
+from tests.support.processes import tripwire
+from tests.support.processes.nodes import Nodes, finished, output, until
 from tests.support.scale import is_soak
 
 pytestmark = pytest.mark.slow

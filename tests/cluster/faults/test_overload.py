@@ -16,9 +16,9 @@ import pytest
 
 import kvclient
 from tests.support.measurements import report_measurements
-from tests.support.nodes import Nodes, until
-from tests.support.pressure import Flood, Pressure, Tally, pin, resident_mib
+from tests.support.processes.nodes import Nodes, until
 from tests.support.scale import is_soak, scaled, soak_bound
+from tests.support.workloads.pressure import Flood, Pressure, Tally, pin, resident_mib
 
 pytestmark = pytest.mark.slow
 

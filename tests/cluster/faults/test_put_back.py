@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 import kvclient
-from tests.support.nodes import Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 pytestmark = pytest.mark.slow
 

@@ -28,11 +28,11 @@ import pytest
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.segments import keys_of
-from tests.support import tripwire
 from tests.support.measurements import report_measurements
-from tests.support.nodes import environment, until
-from tests.support.pressure import Pressure, Tally, worked_s
+from tests.support.processes import tripwire
+from tests.support.processes.nodes import environment, until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
+from tests.support.workloads.pressure import Pressure, Tally, worked_s
 
 pytestmark = pytest.mark.slow
 

@@ -19,13 +19,13 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
 from kvproto.token import partition_of, token
-from tests.support.load import missing_on
+from tests.support.clients.wire import call
 from tests.support.measurements import report_measurements
-from tests.support.nodes import until
-from tests.support.pressure import Pressure, Tally
+from tests.support.processes.nodes import until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
-from tests.support.trials import run_trial
-from tests.support.wire import call
+from tests.support.workloads.load import missing_on
+from tests.support.workloads.pressure import Pressure, Tally
+from tests.support.workloads.trials import run_trial
 
 pytestmark = pytest.mark.slow
 

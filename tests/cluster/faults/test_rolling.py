@@ -16,7 +16,7 @@ from kvclient.testing.workloads import KEYSPACES, Load
 from tests.support.measurements import report_measurements
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
-from tests.support.trials import run_trial
+from tests.support.workloads.trials import run_trial
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 import pytest
 
 import kvclient
-from tests.support.disks import on_small_disks, used_mib
-from tests.support.nodes import Nodes, until
+from tests.support.processes.disks import on_small_disks, used_mib
+from tests.support.processes.nodes import Nodes, until
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 
 import kvclient
 import kvclient.testing
-from tests.support.nodes import Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 pytestmark = pytest.mark.slow
 

@@ -14,12 +14,12 @@ from kvclient.testing import Cluster
 from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
+from tests.support.clients.wire import hlc
 from tests.support.measurements import report_measurements
-from tests.support.nodes import until
-from tests.support.pressure import Pressure, Tally
+from tests.support.processes.nodes import until
 from tests.support.scale import is_soak, scaled, soak_bound
-from tests.support.trials import percentile, run_trial
-from tests.support.wire import hlc
+from tests.support.workloads.pressure import Pressure, Tally
+from tests.support.workloads.trials import percentile, run_trial
 
 pytestmark = pytest.mark.slow
 

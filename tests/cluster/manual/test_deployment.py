@@ -27,7 +27,7 @@ import yaml
 
 import kvclient
 from kvclient.testing.ports import HTTP_PORT_OFFSET
-from tests.support.nodes import NO_SUSPICION, environment, finished, free_base, until
+from tests.support.processes.nodes import NO_SUSPICION, environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow
 

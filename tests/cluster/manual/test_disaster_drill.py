@@ -1,4 +1,5 @@
-"""The disaster drill of docs/operate/backup.md, and other restores into the cluster that it leaves."""
+"""The disaster drill of docs/operate/backup.md, and other restores into the cluster that it leaves.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +22,8 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import rounds_of
-from tests.support import typed_data
-from tests.support.nodes import environment, finished, until, wait_for_topology
+from tests.support.processes.nodes import environment, finished, until, wait_for_topology
+from tests.support.workloads import typed_data
 
 pytestmark = pytest.mark.slow
 

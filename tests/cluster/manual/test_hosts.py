@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requirement
-from tests.support.nodes import environment, until
+from tests.support.processes.nodes import environment, until
 
 pytestmark = pytest.mark.slow
 

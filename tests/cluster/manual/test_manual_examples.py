@@ -18,7 +18,7 @@ import redis
 from kvclient import Client
 from kvclient.testing import schedule
 from tests.support.examples import examples, run_python, with_ports
-from tests.support.nodes import environment
+from tests.support.processes.nodes import environment
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 SCRIPT_PAGES = [

@@ -1,4 +1,5 @@
-"""What docs/use/other-languages.md promises to gRPC clients: reflection, Go packages, size limits."""
+"""What docs/use/other-languages.md promises to gRPC clients: reflection, Go packages, size limits.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +17,8 @@ from grpc_reflection.v1alpha.reflection_pb2 import (
 
 from kvproto import kv_pb2, page_pb2, peer_pb2
 from kvproto.messages import MESSAGE_BYTES_MAX
-from tests.support.nodes import Nodes
-from tests.support.wire import TIMEOUT_S, call
+from tests.support.clients.wire import TIMEOUT_S, call
+from tests.support.processes.nodes import Nodes
 
 MANUAL = (Path(__file__).resolve().parents[3] / "docs/use/other-languages.md").read_text()
 VERSIONS = ("v1", "v1alpha")

@@ -23,7 +23,7 @@ import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.examples import examples, stated_values, with_ports
-from tests.support.nodes import free_base, without_progress
+from tests.support.processes.nodes import free_base, without_progress
 from tests.support.scale import is_soak
 
 ROOT = Path(__file__).resolve().parents[3]

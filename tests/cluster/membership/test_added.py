@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.nodes import NO_SUSPICION, Nodes, free_base
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, free_base
 
 pytestmark = pytest.mark.slow
 

@@ -20,10 +20,10 @@ from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import scan_all
 from tests.support.measurements import report_measurements
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
-from tests.support.trials import run_trial
+from tests.support.workloads.trials import run_trial
 
 pytestmark = pytest.mark.slow
 

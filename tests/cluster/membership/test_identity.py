@@ -17,7 +17,7 @@ from kvnode.core.versions.record import decode
 from kvnode.lifecycle import cluster_key
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import scan_all
-from tests.support.nodes import Nodes, environment, finished, free_base, until
+from tests.support.processes.nodes import Nodes, environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow
 

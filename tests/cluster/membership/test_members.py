@@ -15,7 +15,7 @@ import pytest
 import kvclient
 from kvnode.cli import admin_rpc
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.nodes import NO_SUSPICION, Nodes, finished, free_base, output, until
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, finished, free_base, output, until
 
 pytestmark = pytest.mark.slow
 

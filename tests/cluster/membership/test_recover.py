@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from tests.cluster.membership.test_members import members
-from tests.support.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow
 

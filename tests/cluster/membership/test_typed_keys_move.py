@@ -9,9 +9,9 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster
-from tests.support import typed_data
-from tests.support.nodes import environment, wait_for_topology
+from tests.support.processes.nodes import environment, wait_for_topology
 from tests.support.scale import scaled
+from tests.support.workloads import typed_data
 
 pytestmark = pytest.mark.slow
 

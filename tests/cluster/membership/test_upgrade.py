@@ -1,7 +1,7 @@
 """A cluster of each release is upgraded one node at a time while it serves.
 
-The releases are listed in tests/support/releases.py. The released client writes the data and the
-released command takes the backups, so both have the formats that users have.
+The releases are listed in tests/support/processes/releases.py. The released client writes the data
+and the released command takes the backups, so both have the formats that users have.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ import kvclient
 import kvnode
 from kvnode.cli.cluster.local import LocalCluster
 from kvproto import kv_pb2
-from tests.support import upgrade_client
-from tests.support.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, until
-from tests.support.releases import RELEASES, TODAY, Tree, unpack
-from tests.support.resp import RespClient, packed
-from tests.support.upgrade_client import KEYS
-from tests.support.wire import call, conditional
+from tests.support.clients.resp import RespClient, packed
+from tests.support.clients.wire import call, conditional
+from tests.support.processes import upgrade_client
+from tests.support.processes.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, until
+from tests.support.processes.releases import RELEASES, TODAY, Tree, unpack
+from tests.support.processes.upgrade_client import KEYS
 
 CARTS = '\n[keyspace.carts]\nresolve = "siblings"\n'
 MAKE_FIRST_KEY = """
@@ -547,7 +547,7 @@ def test_cursors_work_on_every_node_before_during_and_after_an_upgrade(released:
 
 SESSION_ACROSS_FLUSHES = """
 import kvclient
-from tests.support.resp import RespClient, packed
+from tests.support.clients.resp import RespClient, packed
 seeds, address = sys.argv[1:]
 with kvclient.Client(seeds, timeout=60) as db, RespClient(address) as redis:
     for flushes in (1, 3, 0):

@@ -9,10 +9,10 @@ import pytest
 from opentelemetry import trace as api
 
 from kvproto import kv_pb2
-from tests.support.collector import attributes, collecting
-from tests.support.nodes import NO_SUSPICION, Nodes
-from tests.support.resp import RespClient
-from tests.support.wire import conditional
+from tests.support.clients.resp import RespClient
+from tests.support.clients.wire import conditional
+from tests.support.fakes.collector import attributes, collecting
+from tests.support.processes.nodes import NO_SUSPICION, Nodes
 
 pytestmark = pytest.mark.slow
 

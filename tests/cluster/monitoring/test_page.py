@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from kvnode.runtime.settings.toml import http_address
-from tests.support.browser import BROWSER, Browser
-from tests.support.nodes import Nodes, until
+from tests.support.clients.browser import BROWSER, Browser
+from tests.support.processes.nodes import Nodes, until
 
 needs_browser = pytest.mark.skipif(
     BROWSER is None, reason="Chromium is not installed (Debian package: chromium)"

@@ -10,7 +10,7 @@ import redis
 
 from bench.redis_clients import scenario, stores
 from kvclient.testing import Cluster
-from tests.support.nodes import NO_SUSPICION, until
+from tests.support.processes.nodes import NO_SUSPICION, until
 
 pytestmark = pytest.mark.slow
 

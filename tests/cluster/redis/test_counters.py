@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from tests.support.resp import RespClient, packed
+from tests.support.clients.resp import RespClient, packed
 
 
 def test_exactly_one_of_simultaneous_first_increments_returns_1(trio) -> None:

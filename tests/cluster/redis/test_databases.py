@@ -5,8 +5,8 @@ from itertools import cycle
 
 import pytest
 
-from tests.support.nodes import NO_SUSPICION, until
-from tests.support.resp import RespClient
+from tests.support.clients.resp import RespClient
+from tests.support.processes.nodes import NO_SUSPICION, until
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.nodes import until
-from tests.support.resp import RespClient
+from tests.support.clients.resp import RespClient
+from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]

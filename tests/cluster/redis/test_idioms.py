@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.resp import RespClient
+from tests.support.clients.resp import RespClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -14,9 +14,9 @@ from threading import Event
 
 import pytest
 
+from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
-from tests.support.nodes import NO_SUSPICION, Nodes, until
-from tests.support.resp import Error, RespClient
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_000)]

@@ -8,8 +8,8 @@ import pytest
 
 from kvclient.testing import Cluster
 from tests.cluster.faults.test_cut_off import wait_noticed
-from tests.support.nodes import until
-from tests.support.resp import Error, RespClient
+from tests.support.clients.resp import Error, RespClient
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 

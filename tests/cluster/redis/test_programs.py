@@ -13,10 +13,10 @@ import limits
 import pytest
 import redis
 
-from tests.support.job_queues import Programs
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 from tests.support.scale import scaled
-from tests.support.spread_workers import check_celery_chords, check_rq_dependencies
+from tests.support.workloads.job_queues import Programs
+from tests.support.workloads.spread_workers import check_celery_chords, check_rq_dependencies
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

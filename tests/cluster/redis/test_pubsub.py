@@ -13,9 +13,9 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.redis.cluster.broker import MESSAGE_BYTES_MAX, SUBSCRIBER_BACKLOG_BYTES
 from kvnode.runtime.peers.publications import QUEUE_BYTES_MAX
-from tests.support.callers import PASSWORD
-from tests.support.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
-from tests.support.resp import RespClient
+from tests.support.clients.callers import PASSWORD
+from tests.support.clients.resp import RespClient
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from statistics import mean
 
 import pytest
 
+from tests.support.clients.resp import RespClient
 from tests.support.measurements import report_measurements
-from tests.support.resp import RespClient
 from tests.support.scale import lasting, scaled, soak_bound
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.support.nodes import until
-from tests.support.resp import Error, RespClient, packed
+from tests.support.clients.resp import Error, RespClient, packed
+from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,8 @@ from threading import Barrier
 
 import pytest
 
-from tests.support.nodes import NO_SUSPICION, Nodes
-from tests.support.resp import Error, RespClient
+from tests.support.clients.resp import Error, RespClient
+from tests.support.processes.nodes import NO_SUSPICION, Nodes
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow

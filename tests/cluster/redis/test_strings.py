@@ -7,8 +7,8 @@ from threading import Barrier
 import pytest
 
 from kvproto.parts import MANIFEST_MARK
-from tests.support.nodes import NO_SUSPICION, Nodes, until
-from tests.support.resp import Error, RespClient
+from tests.support.clients.resp import Error, RespClient
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow
 WITHOUT_EFFECT = ("TRYAGAIN", "NOREPLICAS")

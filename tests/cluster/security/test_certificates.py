@@ -21,8 +21,8 @@ from kvclient.testing import Cluster
 from kvnode.cli.main import main
 from kvnode.storage.durable import write_file
 from kvproto.tls import TLS, node_name
-from tests.support.nodes import until
 from tests.support.openssl import OwnAuthority, mount_secret, needs_openssl
+from tests.support.processes.nodes import until
 
 pytestmark = [pytest.mark.slow, needs_openssl]
 PATIENT_S = 30.0

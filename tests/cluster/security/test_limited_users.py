@@ -12,7 +12,7 @@ import kvclient
 from kvclient import Right
 from kvclient.testing import Cluster
 from tests.cluster.manual.test_disaster_drill import run
-from tests.support.nodes import wait_for_topology
+from tests.support.processes.nodes import wait_for_topology
 
 pytestmark = pytest.mark.slow
 

@@ -16,9 +16,9 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
 from kvproto.parts import Card
-from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, client_of, large_value
-from tests.support.nodes import wait_for_topology
-from tests.support.releases import RELEASES, TODAY, unpack
+from tests.support.clients.callers import CLUSTER, KV, PASSWORD, Caller, client_of, large_value
+from tests.support.processes.nodes import wait_for_topology
+from tests.support.processes.releases import RELEASES, TODAY, unpack
 
 pytestmark = pytest.mark.slow
 

@@ -36,10 +36,10 @@ from kvproto.conditional import Action, ConditionalRequest, encode_request
 from kvproto.parts import Card, is_card_key, is_part_key
 from kvproto.typed_keys import MEMBER_MARK
 from tests.support import seeds
-from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
-from tests.support.nodes import wait_for_topology
-from tests.support.resp import Error, RespClient
-from tests.support.resp import packed as packed_command
+from tests.support.clients.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
+from tests.support.clients.resp import Error, RespClient
+from tests.support.clients.resp import packed as packed_command
+from tests.support.processes.nodes import wait_for_topology
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow

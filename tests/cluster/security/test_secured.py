@@ -25,7 +25,7 @@ from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requir
 from kvproto import kv_pb2
 from kvproto.tls import TLS
 from tests.support.certificates import Authority
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 
 PATIENT_S = 20.0
 

@@ -26,8 +26,8 @@ import kvclient
 from kvclient.testing import Cluster
 from kvproto import kv_pb2
 from kvproto.tls import TLS
-from tests.support import raw_callers as raw
-from tests.support.raw_callers import MIB, RawCaller, Target, basic
+from tests.support.clients import raw_callers as raw
+from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
 
 pytestmark = [
     pytest.mark.slow,

@@ -21,7 +21,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvproto import kv_pb2
 from kvproto.tls import TLS
-from tests.support.nodes import PATIENT_CLIENT, until, wait_for_topology
+from tests.support.processes.nodes import PATIENT_CLIENT, until, wait_for_topology
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 from kvnode.core.antientropy.exchange import PAGE
 from kvnode.core.antientropy.range_cursor import FEW
 from tests.support import measurements
-from tests.support.outages import NO_SUSPICION, Recovery, rig_for
+from tests.support.processes.outages import NO_SUSPICION, Recovery, rig_for
 from tests.support.scale import scaled
 
 ENTRIES = scaled(5_000, soak=200_000)

@@ -25,8 +25,8 @@ from kvnode.core.reaping import reaper
 from kvnode.core.replica import chunk_digests, leaves
 from kvnode.core.settings import Limits
 from kvnode.storage.engine import open_engine
-from tests.support.nodes import until
-from tests.support.outages import BRISK, VICTIM, Recovery, Rig, rig_for
+from tests.support.processes.nodes import until
+from tests.support.processes.outages import BRISK, VICTIM, Recovery, Rig, rig_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

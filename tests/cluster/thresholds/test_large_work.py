@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import kvclient
-from tests.support.nodes import Nodes, until
+from tests.support.processes.nodes import Nodes, until
 from tests.support.stores import chunks_held, chunks_needed, opened
 
 pytestmark = pytest.mark.slow

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP
-from tests.support.nodes import until
-from tests.support.outages import BRISK, CONVERGE_S, Recovery, rig_for
+from tests.support.processes.nodes import until
+from tests.support.processes.outages import BRISK, CONVERGE_S, Recovery, rig_for
 from tests.support.scale import scaled
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(scaled(400, soak=3_600))]

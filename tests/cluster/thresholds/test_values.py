@@ -24,8 +24,8 @@ from kvnode.storage.chunks import CHUNK_BYTES
 from kvnode.storage.rocks import BLOB_BYTES
 from kvproto import http2, parts
 from kvproto.large import LARGE_BYTES
-from tests.support.nodes import environment
-from tests.support.outages import BRISK, VICTIM, Recovery, Rig, rig_for
+from tests.support.processes.nodes import environment
+from tests.support.processes.outages import BRISK, VICTIM, Recovery, Rig, rig_for
 from tests.support.scale import scaled
 from tests.support.stores import chunks_held, chunks_needed, opened
 

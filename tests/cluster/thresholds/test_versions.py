@@ -27,9 +27,9 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.types.counter import COUNTER
 from kvproto import kv_pb2
 from kvproto.counter_writers import WRITER_ID, first_writer_id
-from tests.support import wire
-from tests.support.nodes import until
-from tests.support.outages import BRISK, CONVERGE_S, VICTIM, Recovery, Rig, rig_for
+from tests.support.clients import wire
+from tests.support.processes.nodes import until
+from tests.support.processes.outages import BRISK, CONVERGE_S, VICTIM, Recovery, Rig, rig_for
 from tests.support.scale import scaled
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.forkserver import words_of
-from tests.support.nodes import Nodes, environment
+from tests.support.processes.forkserver import words_of
+from tests.support.processes.nodes import Nodes, environment
 
 pytestmark = pytest.mark.slow
 

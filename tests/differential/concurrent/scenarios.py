@@ -16,7 +16,7 @@ from tests.differential.concurrent.clients import Clients, Unavailable
 from tests.differential.concurrent.orders import Search
 from tests.differential.concurrent.rounds import Round
 from tests.differential.wire import Connection, redis_server
-from tests.support.nodes import NO_SUSPICION, until, wait_for_topology
+from tests.support.processes.nodes import NO_SUSPICION, until, wait_for_topology
 
 _KILL_AFTER_S = 0.2
 """Lets the rounds begin, so that the node dies with commands in flight."""

@@ -21,7 +21,7 @@ from tests.model.reference.model import Attempt
 from tests.model.reference.versions import Interval
 from tests.model.steps.base import Step, step
 from tests.model.world import World
-from tests.support.nodes import without_progress
+from tests.support.processes.nodes import without_progress
 
 _ATTEMPTS = 3
 _REPORTED_INTERRUPT = 130

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 from kvnode.cli import admin_rpc
 from kvproto import kv_pb2
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.cli.fakes import FakeNode
 
 

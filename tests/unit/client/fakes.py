@@ -25,7 +25,7 @@ from kvclient._routing.router import KeyspaceSettings, Topology
 from kvclient._sessions.session import Session, pack_pairs
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 
 HOUR_MS = 3_600_000
 EPOCH_HLC = 1_800_000_000_000 << 16

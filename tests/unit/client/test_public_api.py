@@ -12,7 +12,7 @@ import pytest
 
 import kvclient
 from tests.support import client_surface
-from tests.support.releases import RELEASES, unpack
+from tests.support.processes.releases import RELEASES, unpack
 
 CLASSES = {name: getattr(kvclient, name) for name in kvclient.__all__}
 

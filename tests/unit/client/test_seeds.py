@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvclient._transport import loop_thread, unary
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.client.fakes import (
     EPOCH_HLC,
     FakeCluster,

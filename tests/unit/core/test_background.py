@@ -16,8 +16,8 @@ from kvnode.core.messages import Instant, Outbox, Scan, Scanned
 from kvnode.core.node import Turn
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.versions.record import encode
-from tests.support.services import tick
-from tests.support.spaces import answer_scan
+from tests.support.core.services import tick
+from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import (
     KEY,
     NOW,

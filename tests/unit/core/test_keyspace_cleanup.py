@@ -20,8 +20,8 @@ from kvnode.core.ring.topology import OwnerTerm, Topology, Transfer, TransferSta
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.storage.port import scan_all
-from tests.support.memory_engine import MemoryEngine
-from tests.support.services import registry, tick
+from tests.support.core.services import registry, tick
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
     NOW,
     WALL_MS,

@@ -49,7 +49,7 @@ from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
-from tests.support.services import TAG
+from tests.support.core.services import TAG
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     KEY,

@@ -25,7 +25,7 @@ from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import REBUILDS_MAX, old_store, rebuild
 from kvnode.storage.rocks import Tuning
 from kvproto import peer_pb2
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.support.stores import flip_bit, newest
 from tests.unit.core.builders import topology
 

@@ -37,7 +37,7 @@ from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import StorageFenced, StorageFull
 from kvnode.storage.rebuild import rebuild
 from kvproto import kv_pb2
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run, turns
 
 

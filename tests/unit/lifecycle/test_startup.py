@@ -17,7 +17,7 @@ from kvnode.core.versions.paxos_note import NO_BALLOT, make_ballot
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import CLUSTER_KEY, topology
 
 P = Partition(3)

@@ -13,7 +13,7 @@ from kvnode.lifecycle.store_completeness import judge, note_failed_sync, this_bo
 from kvnode.storage.damage import known_damage, note_damage
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.port import scan_all
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import DEFAULT, PERIODIC, topology
 
 

@@ -13,7 +13,7 @@ from kvnode.core.batch import Family
 from kvnode.core.constants import WARM_KEY_BYTES_MAX, WARM_KEYS, WARM_STEP
 from kvnode.lifecycle.warm_start import WarmStart
 from kvnode.storage.port import OnRead
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 
 
 class Noting(MemoryEngine):

@@ -26,7 +26,7 @@ from kvproto.frames import Kind, frame
 from kvproto.headers import encode_headers
 from kvproto.status import Code, Status, StreamEnded, Unanswered
 from kvproto.stream import ClientEnd, ServerEnd, call_unary, dial
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 
 Act: TypeAlias = Callable[[], Awaitable[None]]
 Method: TypeAlias = Callable[[ServerEnd], Awaitable[None]]

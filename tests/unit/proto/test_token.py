@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 import kvproto
 from kvproto.token import SEED, partition_of, token
-from tests.support.murmur import murmur3
+from tests.support.core.murmur import murmur3
 
 VECTORS = json.loads((files(kvproto) / "token_vectors.json").read_text(encoding="utf-8"))
 

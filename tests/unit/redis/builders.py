@@ -20,7 +20,7 @@ from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.access.unauthenticated import Unauthenticated
 from kvnode.runtime.clients.requests import Caller, Request
 from kvnode.runtime.topology_codec import encode_topology
-from tests.support.resp import INCOMPLETE, as_arguments, packed, reply_reader
+from tests.support.clients.resp import INCOMPLETE, as_arguments, packed, reply_reader
 from tests.unit.runtime.builders import Site, run
 from tests.unit.runtime.clients.test_service import ALONE, auto_sync
 

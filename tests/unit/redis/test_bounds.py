@@ -13,7 +13,7 @@ from kvnode.redis.protocol import reply_memory
 from kvnode.redis.server import connection
 from kvnode.redis.server.connection import READ_AHEAD_BYTES, UNREAD_BYTES_MAX, WAVE_BYTES
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
-from tests.support.resp import Error, packed
+from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import on_a_node
 from tests.unit.runtime.builders import turns
 

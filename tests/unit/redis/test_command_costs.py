@@ -20,7 +20,7 @@ from kvnode.redis.commands import transactions
 from kvnode.redis.execution import dispatch
 from kvnode.redis.execution.table import NO_KEYS, READS, all_commands
 from kvnode.redis.server import connection
-from tests.support.resp import packed
+from tests.support.clients.resp import packed
 from tests.unit.redis.builders import on_a_node
 
 ARGUMENTS, WAVE, CLIENT_BYTES = 200, 2, 4 << 20

@@ -8,7 +8,7 @@ import pytest
 
 import kvnode
 from kvnode.redis.execution.table import COMMANDS, SUBCOMMANDS, all_commands
-from tests.support.resp import Error
+from tests.support.clients.resp import Error
 from tests.unit.redis.builders import on_a_node
 
 

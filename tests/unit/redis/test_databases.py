@@ -11,7 +11,7 @@ from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.access.principals import Principal
 from kvnode.runtime.clients.requests import Caller
-from tests.support.resp import Error
+from tests.support.clients.resp import Error
 from tests.unit.core.builders import DEFAULT, topology
 from tests.unit.redis.builders import on_a_node
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX
-from tests.support.resp import Error, packed
+from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import PASSWORD, PASSWORD_HASH, certificate, on_a_node
 from tests.unit.runtime.builders import turns
 

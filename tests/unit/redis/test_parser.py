@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.redis.protocol.parser import INLINE_BYTES_MAX, CommandParser, HttpRequest, ProtocolError
-from tests.support.resp import packed
+from tests.support.clients.resp import packed
 
 
 def parse(*reads: bytes, max_bytes: int = 1 << 20) -> list[list[bytes]]:

@@ -10,7 +10,7 @@ from kvnode.redis.execution import table
 from kvnode.redis.execution.dispatch import WAVE_STAGES_MAX
 from kvnode.redis.procedures.steps import together
 from kvnode.redis.server.connection import READ_AHEAD_BYTES
-from tests.support.resp import Error, packed
+from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import on_a_node
 from tests.unit.runtime.builders import turns
 

@@ -11,7 +11,7 @@ from kvnode.redis.cluster import broker
 from kvnode.redis.cluster.broker import Kind
 from kvnode.runtime.access.principals import Principal
 from kvnode.runtime.clients.requests import Caller
-from tests.support.resp import packed
+from tests.support.clients.resp import packed
 from tests.unit.redis.builders import on_a_node
 
 

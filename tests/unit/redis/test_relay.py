@@ -17,7 +17,7 @@ from kvnode.runtime.peers.publications import (
     decode_publications,
 )
 from kvproto import peer_pb2
-from tests.support.resp import packed
+from tests.support.clients.resp import packed
 from tests.unit.redis.builders import on_a_node
 from tests.unit.runtime.builders import turns
 

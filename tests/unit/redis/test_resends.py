@@ -8,7 +8,7 @@ from kvnode.core.messages import ErrorCode
 from kvnode.redis.execution.latch_modes import modes_of_keys
 from kvnode.redis.values import latching
 from kvnode.runtime.clients.validation import InvalidOperation
-from tests.support.resp import Error, packed
+from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import on_a_node
 
 

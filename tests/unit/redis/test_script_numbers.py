@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.redis.protocol.replies import float_text
 from tests.differential.wire import redis_server
-from tests.support.resp import RespClient
+from tests.support.clients.resp import RespClient
 from tests.unit.redis.builders import on_a_node
 
 CASES = 400

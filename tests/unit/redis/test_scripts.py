@@ -5,7 +5,7 @@ import hashlib
 
 from kvnode.redis.commands import scripts
 from kvnode.redis.lua import cache
-from tests.support.resp import Error
+from tests.support.clients.resp import Error
 from tests.unit.redis.builders import on_a_node
 
 PATIENT = {"script_ms": 120_000, "timeout_ms": 60_000}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.ring.topology import Keyspace
-from tests.support.resp import Error
+from tests.support.clients.resp import Error
 from tests.unit.core.builders import topology
 from tests.unit.redis.builders import on_a_node
 

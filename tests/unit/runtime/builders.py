@@ -30,8 +30,8 @@ from kvnode.runtime.peers.inbound import InboundLinks
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.storage.port import Position
-from tests.support.memory_engine import MemoryEngine
-from tests.support.nodes import free_base
+from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.processes.nodes import free_base
 from tests.unit.core.builders import CLUSTER_KEY, NOW, topology
 
 ACTOR = 77

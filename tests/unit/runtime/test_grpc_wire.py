@@ -12,7 +12,7 @@ import pytest
 
 from kvnode.core.settings import Limits
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run
 
 

@@ -28,7 +28,7 @@ from kvnode.runtime.listener import Listener
 from kvproto import frames, http2
 from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ClientEnd, ServerEnd, call_unary, dial
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run
 
 TALK = "/test.Echo/Talk"

@@ -27,7 +27,7 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.runtime.pump import now_us
 from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenced, StorageFull
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, get
 from tests.unit.runtime.builders import Driven, run, turns
 from tests.unit.runtime.test_pump import ALONE, SESSION, alone, broken, read, soon, write

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvnode.runtime import sockets
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 
 Listen = Callable[[str], list[str]]
 

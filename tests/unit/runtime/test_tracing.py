@@ -30,8 +30,8 @@ from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.tracing import Tracing
 from kvproto import kv_pb2, peer_pb2
 from kvproto.traces import Trace, extract, pack
-from tests.support.collector import collecting
-from tests.support.nodes import until
+from tests.support.fakes.collector import collecting
+from tests.support.processes.nodes import until
 from tests.unit.core.builders import KEY
 
 HERE = Trace(b"t" * 16, b"caller--")

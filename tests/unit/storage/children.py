@@ -16,7 +16,7 @@ from kvnode.storage.engine import open_engine, open_read_only
 from kvnode.storage.port import StorageError
 from kvnode.storage.rebuild import rebuild
 from kvnode.storage.rocks import Tuning
-from tests.support import syncfault
+from tests.support.processes import syncfault
 from tests.support.stores import put, set_byte
 
 

@@ -24,7 +24,7 @@ from kvnode.storage.engine import RocksEngine, open_engine, open_read_only
 from kvnode.storage.port import CHUNK_REFERENCE, StorageStalled
 from kvnode.storage.rebuild import rebuild
 from kvnode.storage.rocks import CHUNKS, COLUMNS, RocksStore, Tuning
-from tests.support.powercut import cut_power
+from tests.support.processes.powercut import cut_power
 from tests.support.stores import (
     chunks_held,
     chunks_needed,

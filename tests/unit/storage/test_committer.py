@@ -13,7 +13,7 @@ import pytest
 from kvnode.storage import committer as committer_module
 from kvnode.storage.committer import Committer
 from kvnode.storage.port import Position, StorageFenced
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.support.stores import put, wait_until
 
 TIMEOUT_S = 30.0

@@ -17,7 +17,7 @@ from kvnode.storage.engine import open_engine
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced, StorageFull
 from kvnode.storage.rocks import BLOB_BYTES, COLUMNS, RocksStore, Tuning
 from kvnode.storage.wal_tail import tail_of
-from tests.support import syncfault
+from tests.support.processes import syncfault
 from tests.support.stores import (
     COUNT,
     copy_live,

@@ -23,7 +23,7 @@ from kvnode.storage.port import (
     StorageStalled,
 )
 from kvnode.storage.rocks import RocksStore, Tuning, translate
-from tests.support.powercut import synced_lengths
+from tests.support.processes.powercut import synced_lengths
 from tests.support.stores import COUNT, key, make_table, opened, put
 
 

@@ -12,7 +12,7 @@ from kvnode.core.keys import encode_key, keyspace_of, partition_bounds
 from kvnode.storage import keyspace_index
 from kvnode.storage.engine import open_engine
 from kvnode.storage.keyspace_index import KeyspaceIndex
-from tests.support.spaces import Spaces
+from tests.support.fakes.spaces import Spaces
 from tests.support.stores import put
 
 

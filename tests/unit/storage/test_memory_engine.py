@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.storage.port import StorageFull, StorageStalled
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.support.stores import put
 
 

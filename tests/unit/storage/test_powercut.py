@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.support.powercut import cut_power, synced_lengths
+from tests.support.processes.powercut import cut_power, synced_lengths
 from tests.support.stores import opened, records, run_child
 
 

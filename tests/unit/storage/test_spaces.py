@@ -6,8 +6,8 @@ import pytest
 
 from kvnode.core.batch import Change, Family
 from kvnode.storage.port import ReadFailure, StorageDamaged
-from tests.support.memory_engine import MemoryEngine
-from tests.support.spaces import Spaces
+from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.spaces import Spaces
 
 RECORDS, META = Family.RECORDS, Family.META
 BAD = "Corruption: injected"

@@ -16,7 +16,7 @@ from kvnode.core.scan_messages import ListResult
 from kvnode.runtime.clients import scans
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
-from tests.support.list_pages import encode_page, list_of
+from tests.support.core.list_pages import encode_page, list_of
 from tests.unit.runtime.builders import validator
 
 _NODE = validator()

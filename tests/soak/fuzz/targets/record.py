@@ -24,7 +24,7 @@ from kvnode.core.versions.dvvset import check as check_invariants
 from kvnode.core.versions.layout import CHECKSUMMED, META, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord
 from tests.soak.fuzz.inputs import fields, joined
-from tests.support.c_writes import c_accept, c_put
+from tests.support.core.c_writes import c_accept, c_put
 from tests.unit.core.builders import KEY, put, record, stamp, tombstone, version, write_id
 
 _PUT = struct.Struct("<16sQQBQQI")

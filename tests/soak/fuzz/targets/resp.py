@@ -11,7 +11,7 @@ import logging
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.redis.execution.table import all_commands
 from tests.soak.fuzz.inputs import pieces, run_in_loop
-from tests.support.resp import INCOMPLETE, packed
+from tests.support.clients.resp import INCOMPLETE, packed
 from tests.unit.redis.builders import (
     PASSWORD,
     PASSWORD_HASH,

@@ -15,7 +15,7 @@ from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.cli.conftest import Run
 from tests.unit.cli.fakes import FakeNode
 

@@ -10,7 +10,7 @@ from kvnode.core.ring.changes import CreateKeyspace, changed
 from kvnode.core.ring.topology import Topology
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.cli.conftest import Run
 from tests.unit.cli.fakes import FakeNode
 

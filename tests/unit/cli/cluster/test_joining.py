@@ -15,7 +15,7 @@ from kvnode.cli.errors import CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
 from tests.support.certificates import Authority
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.cli.fakes import FakeNode, Refusal
 
 

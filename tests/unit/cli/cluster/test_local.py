@@ -14,7 +14,7 @@ import pytest
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import ClusterError
 from kvnode.runtime.settings.config import default_config
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 from tests.unit.cli.fakes import FAKE
 
 

@@ -16,7 +16,7 @@ from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError
 from kvnode.lifecycle.cluster_key import load
 from kvproto import kv_pb2
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.cli.fakes import FakeNode, Refusal
 
 

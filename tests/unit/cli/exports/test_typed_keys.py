@@ -17,7 +17,7 @@ from kvnode.cli.progress import Lines
 from kvnode.redis.procedures.steps import sleep
 from kvnode.runtime.clients.requests import ScanRequest
 from kvproto.typed_keys import KeyType
-from tests.support import typed_data
+from tests.support.workloads import typed_data
 from tests.unit.cli.exports.reading import read, read_with_notes
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.test_grpc_streams import talking

@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvnode.cli.repair.hints import Lines
 from kvproto import kv_pb2
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.cli.conftest import OnTerminal, Run
 from tests.unit.cli.fakes import FakeNode
 

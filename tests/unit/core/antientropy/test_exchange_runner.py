@@ -12,7 +12,7 @@ from kvnode.core.replica.hash_trees import GROUP_LEAVES, HashTrees
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
-from tests.support.services import TAG, new_ids, tick
+from tests.support.core.services import TAG, new_ids, tick
 from tests.support.sides import Side, Sides, three_owners
 
 

@@ -17,7 +17,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.versions.record import Encoded
-from tests.support.services import TAG, new_ids
+from tests.support.core.services import TAG, new_ids
 from tests.unit.core.builders import KEY, NOW, at
 
 ME, PEER = 1, 2

@@ -7,7 +7,7 @@ from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.messages import Outbox
-from tests.support.services import tick
+from tests.support.core.services import tick
 from tests.support.sides import BITS, Sides, three_owners
 
 PARTITION = Partition(partition_of_key(encode_key("default", b"room"), BITS))

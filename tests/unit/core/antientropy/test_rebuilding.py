@@ -12,8 +12,8 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
-from tests.support.services import registry, tick
-from tests.support.spaces import answer_scan
+from tests.support.core.services import registry, tick
+from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import NOW, WALL_MS, record, topology, version
 
 ROOM = encode_key("default", b"room")

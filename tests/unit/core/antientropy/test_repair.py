@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvnode.core.antientropy.repair import Repair, RepairPair, RepairPairState, RepairState
 from kvnode.core.keys import Partition
 from kvnode.core.settings import Limits
-from tests.support.services import tick
+from tests.support.core.services import tick
 from tests.support.sides import Sides, keys_of, three_owners
 from tests.unit.core.builders import WALL_MS, record, version
 

@@ -23,7 +23,7 @@ from kvnode.core.keys import Partition
 from kvnode.core.messages import Outbox, Scan, Scanned
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS, LEAVES, fingerprint
 from kvnode.core.ring.topology import Keyspace
-from tests.support.services import TAG, tick
+from tests.support.core.services import TAG, tick
 from tests.support.sides import Side, Sides, keys_of, three_owners
 from tests.unit.core.builders import dot, record, version
 

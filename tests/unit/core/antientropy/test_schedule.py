@@ -22,7 +22,7 @@ from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
-from tests.support.services import registry, tick
+from tests.support.core.services import registry, tick
 from tests.support.sides import Side, Sides, keys_of, three_owners
 from tests.unit.core.antientropy.test_former_replica import FILLING, A, B, C, D, cluster
 from tests.unit.core.builders import dot, record, version

@@ -16,10 +16,10 @@ from kvnode.core.replica.conflict_log import encode_entry
 from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import MemberState
 from kvnode.core.settings import Limits
-from tests.support.services import registry, tick
+from tests.support.core.services import registry, tick
+from tests.support.core.topologies import born, settled
+from tests.support.fakes.spaces import answer_scan
 from tests.support.settlers import Owner
-from tests.support.spaces import answer_scan
-from tests.support.topologies import born, settled
 from tests.unit.core.builders import NOW, WALL_MS
 from tests.unit.core.conflicts.test_restoring import entry
 

@@ -17,7 +17,7 @@ from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import encode
-from tests.support.services import tick
+from tests.support.core.services import tick
 from tests.support.settlers import Owner, Settlers
 from tests.unit.core.builders import (
     DEFAULT,

@@ -22,7 +22,7 @@ from kvnode.core.ring.topology import DroppedKeyspace, Transfer, TransferStage
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.merge import sync
-from tests.support.services import tick
+from tests.support.core.services import tick
 from tests.support.settlers import A_WALK_US, Frame, Settlers
 from tests.unit.core.builders import KEY, SECOND_US, dot, record, tombstone, version
 

@@ -34,8 +34,8 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, decode, encode
-from tests.support.services import registry, tick
-from tests.support.spaces import answer_scan
+from tests.support.core.services import registry, tick
+from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, context, record, version
 
 ME = 5

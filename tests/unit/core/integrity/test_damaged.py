@@ -27,7 +27,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode
-from tests.support.services import TAG, registry, tick
+from tests.support.core.services import TAG, registry, tick
 from tests.unit.core.builders import (
     KEY,
     NOW,

@@ -22,7 +22,7 @@ from kvnode.core.messages import (
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.payloads import majority_payloads, with_payloads
 from kvnode.core.versions.record import Encoded, decode, encode
-from tests.support.services import TAG, new_ids
+from tests.support.core.services import TAG, new_ids
 from tests.unit.core.builders import KEY, NOW, context, dot, record, version
 
 RIGHT, WRONG, THIRD = version("a1", b"right"), version("a1", b"wrong"), version("a1", b"third")

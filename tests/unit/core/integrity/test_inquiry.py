@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US, Inquiries, Inquiry
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox
-from tests.support.services import TAG, new_ids
+from tests.support.core.services import TAG, new_ids
 from tests.unit.core.builders import NOW
 
 WINDOW, MOST = 2, 5

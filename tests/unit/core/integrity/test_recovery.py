@@ -12,7 +12,7 @@ from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, Repli
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, encode
-from tests.support.services import TAG, new_ids
+from tests.support.core.services import TAG, new_ids
 from tests.unit.core.builders import KEY, NOW, at, names, record, tombstone, version
 
 OLD, NEW = record(version("a1")), record(version("a2"), votes=((2, "a2"),))

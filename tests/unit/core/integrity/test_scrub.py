@@ -15,8 +15,8 @@ from kvnode.core.integrity.scrub import (
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox, Scan
 from kvnode.core.versions.record import encode
-from tests.support.services import new_ids
-from tests.support.spaces import answer_scan
+from tests.support.core.services import new_ids
+from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import NOW, record, version
 
 PER_S = 100_000

@@ -23,7 +23,7 @@ from kvnode.core.paxos.proposal import Proposal
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.versions.record import encode
-from tests.support.services import registry
+from tests.support.core.services import registry
 from tests.unit.core.builders import (
     KEY,
     SECOND_US,

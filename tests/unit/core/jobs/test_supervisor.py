@@ -34,7 +34,7 @@ from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.member_status import MemberStatus
-from tests.support.buggy_node import COMPONENTS, PlantedBug
+from tests.support.processes.buggy_node import COMPONENTS, PlantedBug
 from tests.unit.core.builders import KEY, SECOND_US, at, record, replica_write, topology, version
 from tests.unit.core.test_node import Life
 

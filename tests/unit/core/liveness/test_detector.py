@@ -8,7 +8,7 @@ from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant, PeerDown, PeerSuspect, PeerUp
 from kvnode.core.settings import Limits
-from tests.support.heartbeats import MINUTE_US, Pair
+from tests.support.core.heartbeats import MINUTE_US, Pair
 
 S = 1_000_000
 MS = 1_000

@@ -12,7 +12,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
-from tests.support.services import registry
+from tests.support.core.services import registry
 from tests.unit.core.builders import KEY, context, dot, record, tombstone, topology
 
 ME, B, C = 1, 2, 3

@@ -23,8 +23,8 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
-from tests.support.memory_engine import MemoryEngine
-from tests.support.services import tick
+from tests.support.core.services import tick
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
     KEY,
     NOW,

@@ -10,7 +10,7 @@ from kvnode.core.rebalance.steps import due
 from kvnode.core.ring.changes import AddNode, changed
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.topology import Topology
-from tests.support.topologies import born, seen
+from tests.support.core.topologies import born, seen
 
 JOINING = changed(born(), [AddNode("n6", "a:6")], b"")
 

@@ -25,7 +25,7 @@ from kvnode.core.ring.changes import (
 )
 from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.topology import MemberState, TargetReplicas, Topology, TransferStage
-from tests.support.topologies import born, seen, steps
+from tests.support.core.topologies import born, seen, steps
 
 SIX = AddNode("n6", "a:6")
 

@@ -13,7 +13,7 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.types.counter import CounterState
 from kvnode.core.versions.types.counter import encode as encode_counter
-from tests.support.c_writes import needs_c
+from tests.support.core.c_writes import needs_c
 from tests.unit.core.builders import NOW, WALL_MS, at, record, replica_write, topology, version
 
 pytestmark = needs_c

@@ -26,7 +26,7 @@ from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.resolve import is_open
 from kvnode.storage.port import scan_all
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
     KEY,
     WALL_MS,

@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.messages import Status
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Vote
 from kvnode.core.versions.record import decode, encode
-from tests.support.c_writes import c_accept, c_put, needs_c
+from tests.support.core.c_writes import c_accept, c_put, needs_c
 from tests.unit.core.builders import (
     KEY,
     NOW,

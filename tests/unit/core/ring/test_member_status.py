@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
-from tests.support.topologies import born
+from tests.support.core.topologies import born
 
 
 def moving(stage: TransferStage, *keyspaces: Keyspace) -> Topology:

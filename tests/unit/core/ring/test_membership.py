@@ -20,7 +20,7 @@ from kvnode.core.ring.changes import (
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.topology import Keyspace, MemberState, Topology
-from tests.support.topologies import born, settled
+from tests.support.core.topologies import born, settled
 
 SIX = AddNode("n6", "a:6", rack="b", weight=2.0, voter=77)
 CANCEL = SteerTransfers(TransferAction.CANCEL)

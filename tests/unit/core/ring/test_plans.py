@@ -20,7 +20,7 @@ from kvnode.core.ring.changes import (
 from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.plans import NodePlan, Plan, plan
 from kvnode.core.ring.topology import Keyspace, Topology
-from tests.support.topologies import born, seen
+from tests.support.core.topologies import born, seen
 
 GB = 10**9
 

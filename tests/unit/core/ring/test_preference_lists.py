@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from kvnode.core.ring.preference_lists import PreferenceLists, terms_after
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
-from tests.support.topologies import born
+from tests.support.core.topologies import born
 
 TWO = (Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
 

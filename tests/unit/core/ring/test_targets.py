@@ -21,7 +21,7 @@ from kvnode.core.ring.changes import (
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.targets import with_targets
 from kvnode.core.ring.topology import Keyspace, TargetReplicas, Topology, Transfer, TransferStage
-from tests.support.topologies import born, copies, moved, seen, settled
+from tests.support.core.topologies import born, copies, moved, seen, settled
 
 
 def add(number: int) -> AddNode:

@@ -13,8 +13,8 @@ from kvnode.core.summaries.summary import Question
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from kvproto.typed_keys import MEMBER_MARK
-from tests.support.services import registry, tick
-from tests.support.spaces import answer_scan
+from tests.support.core.services import registry, tick
+from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import NOW, WALL_MS, record, stamp, topology, version
 
 A, B, C = (encode_key("default", name, MEMBER_MARK + b"z") for name in (b"a", b"b", b"c"))

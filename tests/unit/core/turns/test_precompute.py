@@ -28,7 +28,7 @@ from kvnode.core.turns.precompute import PRECOMPUTE_FROM, precompute
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from kvnode.core.writes import put as puts
-from tests.support.c_writes import needs_c
+from tests.support.core.c_writes import needs_c
 from tests.unit.core.builders import (
     DEFAULT,
     KEY,

@@ -14,7 +14,7 @@ from kvnode.redis.state.session import node_session
 from kvnode.redis.state.waiters import INTEREST_MS, Waiter, Waiters, topic_of
 from kvnode.redis.typed import blocking
 from kvnode.redis.typed.blocking import announce, block, timeout_of
-from tests.support.resp import packed
+from tests.support.clients.resp import packed
 from tests.unit.redis.builders import certificate, on_a_node
 from tests.unit.runtime.clients.test_service import ALONE
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvnode.redis.commands import key_copies
-from tests.support.resp import Error
+from tests.support.clients.resp import Error
 from tests.unit.redis.builders import on_a_node
 
 KEYS = {

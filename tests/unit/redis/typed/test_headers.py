@@ -9,7 +9,7 @@ from kvnode.redis.typed.sweeps import check, sweep
 from kvnode.redis.values.headers import header_in, header_read, member_scan
 from kvnode.runtime.clients.requests import Read, Write
 from kvproto.typed_keys import MEMBER_MARK, KeyType
-from tests.support.resp import Error
+from tests.support.clients.resp import Error
 from tests.unit.redis.builders import on_a_node
 
 

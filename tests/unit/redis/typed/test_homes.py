@@ -12,7 +12,7 @@ from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.redis.state.session import Load, node_session
 from kvnode.redis.typed import homes
 from kvnode.redis.typed.homes import call_home, home_procedure, replicas_of, serve
-from tests.support.topologies import born
+from tests.support.core.topologies import born
 
 
 def finish(steps):

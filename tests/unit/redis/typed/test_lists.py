@@ -18,7 +18,7 @@ from kvnode.redis.typed.lists import claims, passes, procedures
 from kvnode.redis.values.headers import member_scan, retire_if_empty
 from kvnode.runtime.clients.requests import ScanRequest
 from kvproto.typed_keys import MEMBER_MARK, KeyType
-from tests.support.resp import Error, packed
+from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import certificate, on_a_node
 from tests.unit.redis.typed.test_blocking import until
 from tests.unit.runtime.clients.test_service import ALONE

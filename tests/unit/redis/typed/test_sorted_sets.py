@@ -9,7 +9,7 @@ from kvnode.redis.protocol.replies import float_text
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.zsets.layout import Scored, score_in, tie_of
 from kvnode.redis.typed.zsets.reads import CHECKED_ENTRIES
-from tests.support.resp import Error
+from tests.support.clients.resp import Error
 from tests.unit.redis.builders import on_a_node
 
 LONG = b"m" * 300

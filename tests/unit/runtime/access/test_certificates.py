@@ -20,8 +20,8 @@ from kvnode.runtime.access.certificates import Certificates, holder_of
 from kvnode.runtime.settings.toml import ServeError
 from kvproto.tls import TLS
 from tests.support.certificates import Authority, encrypt
-from tests.support.nodes import until
 from tests.support.openssl import OwnAuthority, mount_secret, needs_openssl
+from tests.support.processes.nodes import until
 
 URI, DNS = x509.UniformResourceIdentifier("kvnode://node/n1"), x509.DNSName("n1.node.kvnode")
 DAY_S = 86_400

@@ -27,7 +27,7 @@ from kvproto.stream import call_unary, dial
 from kvproto.tls import TLS
 from kvproto.tls_transport import NO_TLS
 from tests.support.certificates import Authority
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run
 from tests.unit.runtime.test_listener import until
 

@@ -20,8 +20,8 @@ from kvproto.frames import END_STREAM, STREAM_ID_MAX, Kind, frame
 from kvproto.status import Code, StreamEnded
 from kvproto.stream import dial
 from kvproto.tls import TLS
-from tests.support import raw_callers as raw
-from tests.support.raw_callers import MIB, RawCaller, Target, basic
+from tests.support.clients import raw_callers as raw
+from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
 from tests.unit.runtime import builders
 from tests.unit.runtime.access.test_gate import (  # noqa: F401 (fixtures)
     PATIENT_S,

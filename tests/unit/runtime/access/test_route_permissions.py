@@ -9,7 +9,7 @@ from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requir
 from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.readiness import Readiness
 from kvproto import kv_pb2, page_pb2, peer_pb2
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 
 SERVED = (kv_pb2, page_pb2, peer_pb2, health_pb2, reflection_pb2)
 """Every service on a node's port. tests/cluster/security/test_secured.py checks a real node."""

@@ -20,7 +20,7 @@ from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.pump import Pump
 from kvnode.storage.port import Position
 from kvproto import kv_pb2
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
     WALL_MS,
     cart,

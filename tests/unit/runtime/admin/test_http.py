@@ -17,7 +17,7 @@ import pytest
 from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ServeError
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 
 
 class Site:

@@ -20,7 +20,7 @@ from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET
 from kvproto.tls import TLS
 from tests.support.certificates import Authority
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 
 PATIENT_S = 20.0
 LIVE = b"GET /live HTTP/1.0\r\n\r\n"

@@ -24,8 +24,8 @@ from kvnode.storage.port import ReadFailure
 from kvproto import kv_pb2
 from kvproto.counter_writers import first_writer_id
 from kvproto.typed_keys import KeyType
-from tests.support.memory_engine import MemoryEngine
-from tests.support.services import tick
+from tests.support.core.services import tick
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, tombstone, topology, version
 from tests.unit.runtime.admin.test_convergence import Aborted, ask, keep
 from tests.unit.runtime.builders import node, validator

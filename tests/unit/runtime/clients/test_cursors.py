@@ -13,7 +13,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.clients.cursors import CursorCipher, next_in_range
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
-from tests.support.list_pages import encode_page, list_of
+from tests.support.core.list_pages import encode_page, list_of
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import CLUSTER_KEY, NOW, validator
 

@@ -20,7 +20,7 @@ from kvnode.runtime.clients.request_codec import (
 from kvnode.runtime.clients.rights.permits import AuthorizingValidator
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
-from tests.support.list_pages import list_of
+from tests.support.core.list_pages import list_of
 from tests.unit.core.ring.test_changes import born
 
 ADA = User(name="ada", rights=(Right(Role.READ, "default", b"a:"),))

@@ -9,7 +9,7 @@ from kvnode.core.messages import ClientOps, Event, PeerUp, SessionId
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import get
 from tests.unit.runtime.builders import run, turns
 

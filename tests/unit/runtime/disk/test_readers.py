@@ -13,7 +13,7 @@ from kvnode.core.constants import COLD_READERS
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.readers import DiskReaders
 from kvnode.storage.port import OnRead
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.runtime.builders import run
 
 

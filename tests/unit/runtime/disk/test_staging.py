@@ -17,7 +17,7 @@ from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, has_large
 from kvnode.storage.port import StorageFenced
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, NOW, put, record, replica_write, version
 from tests.unit.core.replica.test_replica import Owner
 from tests.unit.runtime.builders import run, turns

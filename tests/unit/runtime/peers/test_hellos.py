@@ -20,7 +20,7 @@ from kvnode.runtime.topology_codec import encode_topology
 from kvproto import peer_pb2
 from kvproto.status import Code, StreamEnded
 from tests.support.headers import new_frame
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run
 from tests.unit.runtime.peers.test_links import PEER_INCARNATION, OtherNode, Rig, pair, read
 

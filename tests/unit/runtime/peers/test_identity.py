@@ -20,7 +20,7 @@ from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
 from kvproto import kv_pb2, peer_pb2
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node, run, turns
 

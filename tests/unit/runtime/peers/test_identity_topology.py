@@ -16,7 +16,7 @@ from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageFenced, StorageFull
-from tests.support.memory_engine import MemoryEngine
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node
 from tests.unit.runtime.peers.test_identity import Submitted, newer, start

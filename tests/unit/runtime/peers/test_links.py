@@ -42,7 +42,7 @@ from kvnode.runtime.tracing import Tracing
 from kvproto import peer_pb2
 from kvproto.status import Code, StreamEnded
 from tests.support.headers import Header, new_frame
-from tests.support.nodes import free_base
+from tests.support.processes.nodes import free_base
 from tests.unit.core.builders import KEY, topology
 from tests.unit.runtime.builders import Driven, run, turns, validator
 

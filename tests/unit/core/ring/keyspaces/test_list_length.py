@@ -9,7 +9,7 @@ from dataclasses import replace
 from kvnode.core.ring.changes import AddNode, changed
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces, with_vacancies_last
 from kvnode.core.ring.topology import Keyspace, Topology
-from tests.support.topologies import born
+from tests.support.core.topologies import born
 
 DEFAULT = Keyspace(name="default")
 

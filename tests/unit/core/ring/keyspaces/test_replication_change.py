@@ -22,7 +22,7 @@ from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology, TransferStage
-from tests.support.topologies import born
+from tests.support.core.topologies import born
 
 EVERYWHERE = frozenset(range(256))
 

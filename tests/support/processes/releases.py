@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 class Release(NamedTuple):
@@ -26,7 +26,7 @@ class Release(NamedTuple):
     reports: str
     """The version that its nodes show in `kvnode status`."""
     kinds: tuple[str, ...]
-    """The kinds of data that it can store: see tests/support/upgrade_client.py."""
+    """The kinds of data that it can store: see tests/support/processes/upgrade_client.py."""
 
 
 _FIRST_KINDS = ("values", "large_values", "ttls", "siblings")
@@ -65,7 +65,7 @@ class Tree(NamedTuple):
         return self.python(_MAIN, *arguments)
 
     def client(self, *arguments: object) -> tuple[str, ...]:
-        """Return the command line of tests/support/upgrade_client.py with this version's client."""
+        """Return the command line of upgrade_client.py with this version's client."""
         return self.python(_SCRIPT, Path(__file__).with_name("upgrade_client.py"), *arguments)
 
 

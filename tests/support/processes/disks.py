@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.support.nodes import Nodes
+from tests.support.processes.nodes import Nodes
 from tests.support.stores import small_disk
 
 

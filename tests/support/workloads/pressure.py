@@ -20,7 +20,7 @@ import grpc
 
 import kvclient
 from kvproto import kv_pb2
-from tests.support import wire
+from tests.support.clients import wire
 
 KEYS = 500
 _STEP_S = 0.01

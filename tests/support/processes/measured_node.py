@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from kvnode.core.batch import Family
 
-PROGRAM = (sys.executable, "-m", "tests.support.measured_node", "serve")
+PROGRAM = (sys.executable, "-m", "tests.support.processes.measured_node", "serve")
 MIB = 1 << 20
 _REPORT = "usage.json"
 _MALLINFO = (
@@ -65,7 +65,7 @@ def is_supported() -> bool:
 
 def usage_of(nodes, name: str) -> Usage:
     """Measure a node that runs `PROGRAM`."""
-    from tests.support.nodes import until  # noqa: PLC0415 (a node must not load the test kit)
+    from tests.support.processes.nodes import until  # noqa: PLC0415 (a node must not load the test kit)
 
     report = nodes.node(name).folder / _REPORT
     os.kill(nodes.pid(name), signal.SIGUSR2)

@@ -28,7 +28,14 @@ def program(*, after: int, signal: int, pid: int | None = None) -> tuple[str, ..
         pid: The process that receives it. The default is the command itself.
     """
     target = "self" if pid is None else str(pid)
-    return (sys.executable, "-m", "tests.support.tripwire", str(after), str(int(signal)), target)
+    return (
+        sys.executable,
+        "-m",
+        "tests.support.processes.tripwire",
+        str(after),
+        str(int(signal)),
+        target,
+    )
 
 
 def run(after: str, signal: str, target: str, *words: str) -> int:

@@ -21,7 +21,7 @@ from kvnode.storage.port import (
     StorageFull,
     StorageStalled,
 )
-from tests.support.fake_engine import FakeEngine
+from tests.support.fakes.fake_engine import FakeEngine
 
 
 @dataclass(slots=True)

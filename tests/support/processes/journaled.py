@@ -1,6 +1,6 @@
 """A node for power-cut and disk-fault tests. It records each completed sync in a journal file.
 
-    python -m tests.support.journaled KIND --node ... (the arguments of `kvnode serve`)
+    python -m tests.support.processes.journaled KIND --node ... (the arguments of `kvnode serve`)
 
 The kind `faithful` behaves correctly. `hasty` is the broken variant that the tests must catch: it
 reports the write-ahead log as durable without syncing it. Killing the process cannot distinguish
@@ -29,7 +29,7 @@ from kvnode.storage import engine
 from kvnode.storage.engine import RocksEngine
 from kvnode.storage.port import Position, StorageStalled
 from kvnode.storage.rocks import Tuning
-from tests.support.syncfault import fail_syncs_of_this_thread
+from tests.support.processes.syncfault import fail_syncs_of_this_thread
 
 JOURNAL = "syncs"
 _TROUBLE = "trouble"
@@ -46,7 +46,7 @@ _LAST_SYNC_S = 0.1
 
 def program(kind: str) -> tuple[str, ...]:
     """Return the command line that replaces `kvnode serve`."""
-    return (sys.executable, "-m", "tests.support.journaled", kind)
+    return (sys.executable, "-m", "tests.support.processes.journaled", kind)
 
 
 def journal_of(folder: Path) -> Path:

@@ -1,7 +1,7 @@
 """Sorted in-memory maps, one for each column family, on which the fake engines are built.
 
 This module implements reads, scans and batches. Durability and crashes are left to the engines
-(tests.support.memory_engine, and the simulator's disk).
+(tests.support.fakes.memory_engine, and the simulator's disk).
 
 Every call checks the preconditions of kvnode.storage.port. Tests that keep their data in a
 dictionary answer scans with `answer_scan`, so that there is only one fake of a scan.

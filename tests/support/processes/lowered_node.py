@@ -11,7 +11,7 @@ import json
 import os
 import sys
 
-PROGRAM = (sys.executable, "-m", "tests.support.lowered_node", "serve")
+PROGRAM = (sys.executable, "-m", "tests.support.processes.lowered_node", "serve")
 VARIABLE = "KVNODE_TEST_CONSTANTS"
 BOUNDS = "kvnode.core.constants"
 

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
 
 import kvclient
-from tests.support.nodes import Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 TIMEOUT_S = 60
 STUCK_S = 200

@@ -21,7 +21,7 @@ from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.versions.record import decode
 from kvnode.storage.engine import open_read_only
-from tests.support.nodes import until
+from tests.support.processes.nodes import until
 
 _THREADS = 12
 _SMALL = (100, 0, 1_000, 30) * 5

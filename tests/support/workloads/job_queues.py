@@ -13,9 +13,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.support.examples import examples, with_ports
-from tests.support.nodes import Nodes, environment
+from tests.support.processes.nodes import Nodes, environment
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PAGE = ROOT / "docs/redis/job-queues.md"
 _RUN_EXAMPLE = (
     "import pathlib, sys; from tests.support.examples import run_python; "

@@ -30,8 +30,8 @@ from kvnode.core.versions import record
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import type_of
 from kvnode.storage.engine import open_read_only
-from tests.support import lowered_node
-from tests.support.nodes import until
+from tests.support.processes import lowered_node
+from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 
 VICTIM = "n3"
@@ -262,7 +262,7 @@ def rig_for(
         nodes: the number of nodes, if not the least that the mechanism needs.
         limits: the `[limits]` table of cluster.toml. The client gets the same timeouts.
         keyspaces: further text for cluster.toml.
-        lowered: constants that the nodes replace (see tests/support/lowered_node.py).
+        lowered: constants that the nodes replace (see tests/support/processes/lowered_node.py).
     """
     table = "".join(f"{name} = {value}\n" for name, value in limits.items())
     cluster = Cluster(

@@ -38,7 +38,11 @@ from typing import Any
 from kvclient.testing.process import command_found
 from tests.support.scale import is_soak
 
-_WRAPPERS = ("tests.support.buggy_node", "tests.support.journaled", "tests.support.tripwire")
+_WRAPPERS = (
+    "tests.support.processes.buggy_node",
+    "tests.support.processes.journaled",
+    "tests.support.processes.tripwire",
+)
 _COMMANDS = {
     (sys.executable, "-m", "kvnode.cli.main"): "kvnode",
     command_found(): "kvnode",
@@ -88,7 +92,7 @@ class ForkServer:
         self.variables = {**os.environ, "PYTHONPATH": path}
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.forkserver", str(theirs.fileno())],
+                [sys.executable, "-m", "tests.support.processes.forkserver", str(theirs.fileno())],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,  # Only the test process should get Ctrl-C.
                 pass_fds=[theirs.fileno()],

@@ -1,11 +1,12 @@
 """A node with bugs planted in its background jobs, for testing that it survives them.
 
-    python -m tests.support.buggy_node --node ... (the arguments of `kvnode serve`)
+    python -m tests.support.processes.buggy_node --node ... (the arguments of `kvnode serve`)
 
 A bug is active while a file with its name exists in the directory that `bugs_of` returns. All nodes
 of a cluster share that directory, so a bug strikes all of them at once.
 
-The node also replaces constants as tests/support/lowered_node.py does, but only after its imports.
+The node also replaces constants as tests/support/processes/lowered_node.py does, but only after its
+imports.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.summaries.cache import SummaryCache
-from tests.support.lowered_node import replace_constants
+from tests.support.processes.lowered_node import replace_constants
 
-PROGRAM = (sys.executable, "-m", "tests.support.buggy_node")
+PROGRAM = (sys.executable, "-m", "tests.support.processes.buggy_node")
 
 COMPONENTS = {
     JobName.SCRUBBING: Scrub,

@@ -21,7 +21,7 @@ from kvnode.storage.port import (
     check_stage,
     check_warm,
 )
-from tests.support.spaces import Spaces
+from tests.support.fakes.spaces import Spaces
 
 _CLOSED = "the store is closed"
 
