@@ -16,6 +16,7 @@ import tokenize
 from pathlib import Path
 from typing import NamedTuple
 
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 _BLOCK = re.compile(
     r"^(?:<!-- not run: (?P<reason>.+) -->\n+)?```(?P<language>\w*)\n(?P<text>(?s:.*?))^```$",
     re.MULTILINE,
@@ -90,3 +91,11 @@ def run_python(code: str, names: dict[str, object], path: Path, line: int = 1) -
     tree = assertions.visit(ast.parse(code))
     assert assertions.unchecked == {}, "a stated value must follow an expression statement"
     exec(compile(tree, str(path), "exec"), names)
+
+
+def blocks(page: str, language: str = "sh") -> dict[str, str]:
+    """Return the code in one language under each heading of a page that has any."""
+    sections = re.split(r"^#+ (.*)\n", (DOCS / page).read_text(), flags=re.MULTILINE)[1:]
+    code = re.compile(rf"^```{language}\n(.*?)^```", re.MULTILINE | re.DOTALL)
+    found = zip(sections[::2], map(code.findall, sections[1::2]), strict=True)
+    return {heading: "".join(texts) for heading, texts in found if texts}

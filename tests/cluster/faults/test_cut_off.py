@@ -21,7 +21,6 @@ from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
 from tests.support.clients.wire import Refusal, call
 from tests.support.measurements import report_measurements
-from tests.support.processes.nodes import until
 from tests.support.scale import lasting, scaled, soak_bound
 from tests.support.workloads.trials import changes, most_in_a_minute, run_trial
 
@@ -180,25 +179,6 @@ def reach(ids: Sequence[str], shape: str) -> Reached:
     """Return the nodes that each node can reach in a network partition, including itself."""
     cut = set(flows_cut(ids, groups_of(shape, ids)))
     return {x: frozenset(y for y in ids if (x, y) not in cut) for x in ids}
-
-
-def wait_noticed(cluster: Cluster, reached: Reached) -> None:
-    """Wait until every node considers its unreachable peers down.
-
-    A peer that is only suspect still gets requests, and a put that waits for it ends as uncertain.
-    """
-    nodes = set(cluster.ids)
-    with cluster.client(session=False) as db:
-
-        def is_noticed() -> bool:
-            statuses = db.status(timeout=2.0)
-            return all(
-                (one := statuses[name]) is not None
-                and {peer for peer, state in one.peers.items() if state == "down"} == nodes - whom
-                for name, whom in reached.items()
-            )
-
-        until(is_noticed, what="noticing the partition")
 
 
 # ---- a link that is cut in one direction ---------------------------------------------------------

@@ -17,7 +17,7 @@ import kvclient
 from kvclient.testing import Cluster as Kit
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import decode_hint, hint_key
-from kvnode.core.keys import encode_key, partition_of_key
+from kvnode.core.keys import encode_key
 from kvnode.core.versions.record import decode
 from kvnode.storage.engine import open_read_only
 from kvproto import kv_pb2
@@ -41,27 +41,6 @@ _SYNCS = (1, _USERS + 2) if not is_soak() else range(1, 21)
 """The syncs during which the fallback node is killed. In CI, the second is late enough for some
 hints to have been acknowledged.
 """
-
-
-def owners(db: kvclient.Client, key: bytes, keyspace: str = "default") -> list[str]:
-    """Return the ids of a key's replicas, in preference order."""
-    topology = db.topology
-    names = {member.number: member.id for member in topology.members}
-    place = partition_of_key(encode_key(keyspace, key), topology.partition_bits)
-    return [names[number] for number in topology.walks[place][:3]]
-
-
-def keys_of(db: kvclient.Client, *nodes: str, count: int, keyspace: str = "default") -> list[bytes]:
-    """Return the first keys that are replicated on all of these nodes."""
-    every = (b"k%d" % number for number in itertools.count())
-    mine = (key for key in every if {*nodes} <= {*owners(db, key, keyspace)})
-    return list(itertools.islice(mine, count))
-
-
-def pending(db: kvclient.Client, owner: str) -> int:
-    """Return the number of hints that all nodes together hold for one replica."""
-    ledgers = (kept for kept in db.hints().values() if kept is not None)
-    return sum(each.pending for kept in ledgers for each in kept if each.owner == owner)
 
 
 def not_kept(store: Path, owner: int, writes: Mapping[bytes, bytes]) -> list[bytes]:
@@ -162,19 +141,6 @@ def test_hints_for_two_partitioned_replicas_survive_a_kill_of_the_fallbacks(tmp_
         db.wait_converged(_REST_S)
         assert db.get_many(writes) == list(writes.values())
         assert pending(db, "n1") == pending(db, "n2") == 0
-
-
-def are_alone(db: kvclient.Client, *nodes: str) -> bool:
-    """Return whether these nodes see each other as up, and no other node.
-
-    An operation that starts earlier may end as uncertain.
-    """
-    statuses = db.status()
-    found = [(node, status) for node in nodes if (status := statuses[node]) is not None]
-    return len(found) == len(nodes) and all(
-        {peer for peer, state in status.peers.items() if state == "up"} == {*nodes} - {node}
-        for node, status in found
-    )
 
 
 def assert_refused(channel: grpc.Channel, keys: Sequence[bytes]) -> None:

@@ -1,5 +1,4 @@
-"""The disaster drill of docs/operate/backup.md, and other restores into the cluster that it leaves.
-"""
+"""The disaster drill of docs/operate/backup.md, and other restores into the cluster that it leaves."""
 
 from __future__ import annotations
 
@@ -8,8 +7,6 @@ import json
 import os
 import random
 import signal
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -22,7 +19,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import rounds_of
-from tests.support.processes.nodes import environment, finished, until, wait_for_topology
+from tests.support.processes.nodes import finished, until, wait_for_topology
 from tests.support.workloads import typed_data
 
 pytestmark = pytest.mark.slow
@@ -31,26 +28,6 @@ FILM = random.Random(1).randbytes(1_300_000)
 SIBLINGS = {bytes([at]) * 200_000 for at in (1, 2)}
 """Together they are too large for one restore request."""
 BULK_KEYS = 4_500
-
-
-def start(cluster, *words):
-    line = [sys.executable, "-m", "kvnode.cli.main", *map(str, words)]
-    return subprocess.Popen(
-        [*line, "--seeds", cluster.seeds, "--certs", str(cluster.directory / "certs")],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        env=environment(),
-    )
-
-
-def run(cluster, *words, status=0, typed=""):
-    process = start(cluster, *words)
-    with finished(process):
-        output, _ = process.communicate(typed, timeout=180)
-    assert process.returncode == status, output
-    return output
 
 
 def fill(db):

@@ -25,19 +25,10 @@ from tests.support.processes.nodes import NO_SUSPICION, environment, finished, f
 
 pytestmark = pytest.mark.slow
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
 KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 CONFIRMED = re.compile(r"kvnode (add|set|replace|remove|recover|keyspace (alter|drop)) ")
 LIMITS = NO_SUSPICION + "exchange_interval_ms = 500\nexchange_grace_ms = 100\n"
 DATA = {f"user:{number}": b"user %d" % number for number in range(1, 51)}
-
-
-def blocks(page: str, language: str = "sh") -> dict[str, str]:
-    """Return the code in one language under each heading of a page that has any."""
-    sections = re.split(r"^#+ (.*)\n", (DOCS / page).read_text(), flags=re.MULTILINE)[1:]
-    code = re.compile(rf"^```{language}\n(.*?)^```", re.MULTILINE | re.DOTALL)
-    found = zip(sections[::2], map(code.findall, sections[1::2]), strict=True)
-    return {heading: "".join(texts) for heading, texts in found if texts}
 
 
 class Operator:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import signal
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -14,27 +12,11 @@ import pytest
 
 import kvclient
 from kvnode.cli import admin_rpc
-from kvnode.cli.cluster.local import LocalCluster
 from tests.support.processes.nodes import NO_SUSPICION, Nodes, finished, free_base, output, until
 
 pytestmark = pytest.mark.slow
 
 KEYS = [f"k{number}" for number in range(500)]
-
-
-@contextmanager
-def grown(nodes: Nodes) -> Iterator[LocalCluster]:
-    """Yield the local cluster. On exit, stop all nodes, including those that commands added."""
-    try:
-        yield LocalCluster.open(nodes.local.directory)
-    finally:
-        LocalCluster.open(nodes.local.directory).stop()
-
-
-def members(nodes: Nodes) -> dict[str, str]:
-    """Return each member's state. On a busy machine it is stable only with NO_SUSPICION."""
-    shown = json.loads(nodes.run("status", "--json")[1])
-    return {node["id"]: node["state"] for node in shown["nodes"]}
 
 
 def test_add_and_remove_commands_grow_and_shrink_a_cluster(cluster: Callable[..., Nodes]) -> None:

@@ -2,27 +2,15 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
 import kvclient
 from kvclient.testing import Cluster
-from tests.support.processes.nodes import environment, wait_for_topology
+from tests.support.processes.nodes import wait_for_topology
 from tests.support.scale import scaled
 from tests.support.workloads import typed_data
 
 pytestmark = pytest.mark.slow
-
-
-def run(cluster, *words, status=0):
-    line = [sys.executable, "-m", "kvnode.cli.main", *map(str, words), "--seeds", cluster.seeds]
-    done = subprocess.run(
-        line, capture_output=True, text=True, env=environment(), timeout=300, check=False
-    )
-    assert done.returncode == status, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):

@@ -14,8 +14,6 @@ import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import count, cycle, islice
 from pathlib import Path
 
@@ -34,7 +32,6 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="reads a node's memory from /proc"),
 ]
 
-MEMORY_BOUND, THREADS_BOUND = 256 * MIB, 5
 PATIENT_S = 60.0
 PASSWORD = "the right password"
 TOPOLOGY = "/kvnode.v1.Cluster/GetTopology"
@@ -74,37 +71,6 @@ def channel_to(cluster: Cluster) -> grpc.Channel:
 def log_in(channel: grpc.Channel, name: str, password: str = PASSWORD) -> grpc.Future:
     metadata = [("authorization", basic(name, password))]
     return channel.unary_unary(TOPOLOGY).future(b"", timeout=PATIENT_S, metadata=metadata)
-
-
-@dataclass
-class Growth:
-    """The most by which a process has grown."""
-
-    memory: int = 0
-    threads: int = 0
-
-
-@contextmanager
-def growth_of(cluster: Cluster) -> Iterator[Growth]:
-    process = Path(f"/proc/{cluster.pid('n1')}")
-
-    def read(name: str) -> int:
-        return int((process / "status").read_text().partition(f"{name}:")[2].split()[0])
-
-    def sample() -> None:
-        while not done.wait(0.01):
-            growth.threads = max(growth.threads, read("Threads") - threads)
-
-    (process / "clear_refs").write_text("5")  # The kernel's high-water mark starts again.
-    growth, done, memory, threads = Growth(), threading.Event(), read("VmRSS"), read("Threads")
-    sampler = threading.Thread(target=sample)
-    sampler.start()
-    try:
-        yield growth
-    finally:
-        done.set()
-        sampler.join()
-        growth.memory = (read("VmHWM") - memory) << 10
 
 
 def run(scenario: Callable[[], Awaitable[None]]) -> None:
