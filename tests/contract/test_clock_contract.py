@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvnode.runtime import clock
-from tests.sim.cluster import Cluster
+from tests.sim.world.cluster import Cluster
 
 DAY_MS = 86_400_000
 

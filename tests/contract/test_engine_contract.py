@@ -35,7 +35,7 @@ from kvnode.storage.port import (
     StorageFull,
     scan_all,
 )
-from tests.sim.disk import Disk
+from tests.sim.world.disk import Disk
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.support.fakes.spaces import answer_scan
 from tests.support.processes.powercut import cut_power

@@ -47,7 +47,7 @@ from kvnode.lifecycle import server
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.peers.codec import BadFrame
 from kvproto.messages import MESSAGE_BYTES_MAX
-from tests.sim import cluster as simulator
+from tests.sim.world import cluster as simulator
 from tests.support.core.peer_frames import check_sendable
 from tests.support.processes.nodes import NO_SUSPICION
 from tests.unit.core.builders import KEY

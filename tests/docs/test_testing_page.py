@@ -87,7 +87,8 @@ def named(text: str) -> set[str]:
 
 
 def invariants_of_the_code() -> set[str]:
-    modules = [path for path in SIM.glob("*.py") if not path.name.startswith("test_")]
+    files = [path for path in SIM.rglob("*.py") if "bugs" not in path.relative_to(SIM).parts]
+    modules = [path for path in files if not path.name.startswith("test_")]
     texts = [path.read_text() for path in modules]
     return {name for text in texts for name in re.findall(f'"({INVARIANT})"', text)}
 
@@ -101,7 +102,7 @@ def test_every_invariant_is_shown_to_detect_a_violation() -> None:
     """A test plants the violation, a mutant causes it, or a regression plan without its fix
     does.
     """
-    tests = " ".join(path.read_text() for path in SIM.glob("test_*.py"))
+    tests = " ".join(path.read_text() for path in SIM.rglob("test_*.py"))
     plans = " ".join(path.read_text() for path in SIM.glob("regressions/*.json"))
     bugs = " ".join(path.read_text() for path in SIM.glob("bugs/*.py"))
     planted = set(re.findall(rf'"({INVARIANT})\b', tests))

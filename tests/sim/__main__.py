@@ -25,13 +25,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from tests.sim import knobs
-from tests.sim.excuses import format_counts
-from tests.sim.generate import generate, seeds_from
+from tests.sim.checks.excuses import format_counts
 from tests.sim.many import Sum, verdicts
-from tests.sim.plan import Plan
 from tests.sim.run import Verdict, run
 from tests.sim.shrink import shrink
+from tests.sim.workloads import knobs
+from tests.sim.workloads.generate import generate, seeds_from
+from tests.sim.workloads.plan import Plan
 
 _SOUND, _VIOLATION, _USAGE, _INTERRUPTED = 0, 1, 2, 130
 _NODES = (3, 9)

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from tests.sim.excuses import format_counts
-from tests.sim.generate import generate
+from tests.sim.checks.excuses import format_counts
 from tests.sim.run import Verdict, run
+from tests.sim.workloads.generate import generate
 
 
 @dataclass(slots=True)

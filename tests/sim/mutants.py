@@ -1,7 +1,8 @@
 """Mutation testing of the simulator: `python -m tests.sim.mutants`.
 
 Plants each bug from tests/sim/bugs, and reports how many seeds it took to find and which invariant
-it broke. The plans are the ordinary random ones (tests/sim/generate.py), not tailored to a mutant.
+it broke. The plans are the ordinary random ones (tests/sim/workloads/generate.py), not tailored to
+a mutant.
 
 Invariants:
 - A mutant counts as found only by a plan that the unmodified store passes.
@@ -22,10 +23,10 @@ from itertools import repeat
 from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.cleanup import CLEANUP_MUTANTS
 from tests.sim.bugs.conditional import CONDITIONAL_MUTANTS
+from tests.sim.bugs.planted import Mutant, noted, planted
 from tests.sim.bugs.typed import TYPED_MUTANTS
-from tests.sim.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, TYPED_SEEDS, generate
-from tests.sim.planted import Mutant, noted, planted
 from tests.sim.run import run
+from tests.sim.workloads.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, TYPED_SEEDS, generate
 
 SEEDS = 200
 """Every mutant must be found within this many seeds."""

@@ -3,7 +3,7 @@
 It calls `put`, `accept`, `sync` and `with_vote` where a node would, so that a hundred thousand
 histories take seconds. The caller decides which messages are lost, late or repaired, and the
 invariants of kvnode.core.versions.dvvset apply. Deadlines, logs and signed contexts need the full
-simulator (tests/sim/cluster.py).
+simulator (tests/sim/world/cluster.py).
 
 Used by tests/property/test_vote_rules.py, test_restamping.py and test_stuck_attempt.py.
 """

@@ -4,8 +4,8 @@
 2. Liveness: a core of nodes is healthy and the others stay unreachable. Every operation that the
    core can serve must succeed, and the core must converge.
 3. Healing: all nodes are healthy. Hints are delivered, replicas converge, tombstones are reaped,
-   and every invariant is checked (tests/sim/invariants.py). Some plans then drain a member and
-   check again.
+   and every invariant is checked (tests/sim/checks/invariants.py). Some plans then drain a member
+   and check again.
 
 A run has no effect outside its own cluster, and the same plan produces the same verdict and digest.
 """
@@ -26,21 +26,21 @@ from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import AppliedChange, Keyspace
 from kvnode.core.settings import Limits
-from tests.sim import knobs
-from tests.sim.client import Client
-from tests.sim.cluster import Cluster
-from tests.sim.conditional_workloads import KINDS as CONDITIONAL_KINDS
-from tests.sim.event_loop import virtual_system
-from tests.sim.faults import Faults
-from tests.sim.handing_on import drain_a_voter
-from tests.sim.healing import describe_differences, end_well, let_end, wait_until
-from tests.sim.history import OK
-from tests.sim.invariants import check_bounds, check_core, check_phase
-from tests.sim.keys import is_mixed, name_of, storage_key
-from tests.sim.plan import Fault, Operation, Plan
-from tests.sim.rivals import Rivals
-from tests.sim.story import Broken
-from tests.sim.workloads import Workloads
+from tests.sim.checks.handing_on import drain_a_voter
+from tests.sim.checks.healing import describe_differences, end_well, let_end, wait_until
+from tests.sim.checks.history import OK
+from tests.sim.checks.invariants import check_bounds, check_core, check_phase
+from tests.sim.checks.story import Broken
+from tests.sim.workloads import knobs
+from tests.sim.workloads.conditional_workloads import KINDS as CONDITIONAL_KINDS
+from tests.sim.workloads.operations import Workloads
+from tests.sim.workloads.plan import Fault, Operation, Plan
+from tests.sim.workloads.rivals import Rivals
+from tests.sim.world.client import Client
+from tests.sim.world.cluster import Cluster
+from tests.sim.world.event_loop import virtual_system
+from tests.sim.world.faults import Faults
+from tests.sim.world.keys import is_mixed, name_of, storage_key
 
 _SECOND_US = 1_000_000
 _BLIND = frozenset({"put", "delete"})
@@ -79,7 +79,7 @@ class Verdict:
     faults: Counter[str] = field(default_factory=Counter)
     """The number of faults that had an effect, by kind."""
     excuses: Counter[str] = field(default_factory=Counter)
-    """How often each excuse changed a verdict of the checker (tests/sim/excuses.py)."""
+    """How often each excuse changed a verdict of the checker (tests/sim/checks/excuses.py)."""
     simulated_us: int = 0
     cpu_s: float = 0.0
 

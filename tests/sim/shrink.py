@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from tests.sim.plan import Plan
 from tests.sim.run import Verdict, run
+from tests.sim.workloads.plan import Plan
 
 T = TypeVar("T")
 _GAP_US = 50_000

@@ -13,9 +13,9 @@ import pytest
 
 from tests.sim import __main__ as command
 from tests.sim import many
-from tests.sim.generate import generate, seeds_from
-from tests.sim.plan import Plan
 from tests.sim.run import Verdict, Violation
+from tests.sim.workloads.generate import generate, seeds_from
+from tests.sim.workloads.plan import Plan
 
 ROOT = Path(__file__).resolve().parents[2]
 SEED = 4

@@ -16,15 +16,15 @@ from kvnode.core.node import Node
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs import MUTANTS
-from tests.sim.cluster import Cluster
-from tests.sim.excuses import Excuse
-from tests.sim.front import Front
-from tests.sim.generate import CONDITIONAL_SEEDS, generate
-from tests.sim.host import Host
-from tests.sim.plan import ClientPlan, Operation, Plan
-from tests.sim.planted import planted
+from tests.sim.bugs.planted import planted
+from tests.sim.checks.excuses import Excuse
+from tests.sim.checks.story import Broken
 from tests.sim.run import Running, run
-from tests.sim.story import Broken
+from tests.sim.workloads.generate import CONDITIONAL_SEEDS, generate
+from tests.sim.workloads.plan import ClientPlan, Operation, Plan
+from tests.sim.world.cluster import Cluster
+from tests.sim.world.front import Front
+from tests.sim.world.host import Host
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 

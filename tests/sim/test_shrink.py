@@ -6,9 +6,9 @@ import random
 from collections.abc import Callable, Sequence
 
 from kvnode.core.ring.topology import Keyspace
-from tests.sim.plan import ClientPlan, Fault, Operation, Plan
 from tests.sim.run import Verdict, Violation
 from tests.sim.shrink import Shrinking, minimal, shrink
+from tests.sim.workloads.plan import ClientPlan, Fault, Operation, Plan
 
 AN_HOUR_S = 3_600.0
 ITEMS = 60

@@ -1,6 +1,6 @@
 """Anti-entropy, unproven partitions and tombstone reaping on real nodes.
 
-tests/sim/test_anti_entropy.py covers the same scenarios in the simulator.
+tests/sim/scenarios/test_anti_entropy.py covers the same scenarios in the simulator.
 """
 
 from __future__ import annotations

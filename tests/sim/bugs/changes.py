@@ -22,7 +22,7 @@ from kvnode.core.ring.topology import TransferStage
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.resolve import Decision
-from tests.sim.planted import Place, everywhere, mutant
+from tests.sim.bugs.planted import Place, everywhere, mutant
 
 
 @mutant("writes ignore the pending replicas", breaks="1-a-slot-counts-once", seed=24)

@@ -1,7 +1,8 @@
 """Mutants of counter cleanup: each leaves out one rule that makes folding and reaping safe.
 
-Most of them need a particular order of events, so tests/sim/test_broken_cleanup.py has a scripted
-history for each. `python -m tests.sim.mutants --cleanup` searches with random plans instead.
+Most of them need a particular order of events, so tests/sim/bugs/test_broken_cleanup.py has a
+scripted history for each. `python -m tests.sim.mutants --cleanup` searches with random plans
+instead.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from kvnode.core.reaping import cleanup, reaper
 from kvnode.core.replica import tombstones
 from kvnode.core.versions.types import counter, counter_cleanup
 from kvnode.core.writes import increment
-from tests.sim.planted import Mutant, Place, everywhere
+from tests.sim.bugs.planted import Mutant, Place, everywhere
 
 CLEANUP_MUTANTS: dict[str, Mutant] = {}
 

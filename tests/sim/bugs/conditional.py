@@ -1,7 +1,7 @@
 """Mutants of conditional writes: each leaves out one rule of the protocol.
 
 They are kept apart from the other mutants, because most of them need a particular order of events.
-tests/sim/test_broken_conditional.py has a scripted history for each, and
+tests/sim/bugs/test_broken_conditional.py has a scripted history for each, and
 `python -m tests.sim.mutants --conditional` searches for them with random plans.
 """
 
@@ -31,7 +31,7 @@ from kvnode.core.versions.dvvset import Vote
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import metadata_of
 from kvproto.conditional import Verdict
-from tests.sim.planted import Mutant, Place, everywhere
+from tests.sim.bugs.planted import Mutant, Place, everywhere
 
 CONDITIONAL_MUTANTS: dict[str, Mutant] = {}
 

@@ -29,9 +29,9 @@ from kvnode.lifecycle import store_completeness
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage import rebuild
 from kvnode.storage.port import Engine
-from tests.sim import disk
-from tests.sim.cluster import Cluster
-from tests.sim.planted import Place, everywhere, mutant
+from tests.sim.bugs.planted import Place, everywhere, mutant
+from tests.sim.world import disk
+from tests.sim.world.cluster import Cluster
 
 
 @mutant("acknowledged before it is durable", breaks="1-ok-is-durable", seed=1)

@@ -9,7 +9,7 @@ from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.ring.bootstrap import Bootstrap
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.identity import NodeIdentity
-from tests.sim.planted import Place, everywhere, mutant
+from tests.sim.bugs.planted import Place, everywhere, mutant
 
 
 @mutant("an old epoch accepted", breaks="2.9-epoch", seed=2)

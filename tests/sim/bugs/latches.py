@@ -1,9 +1,9 @@
-"""Bugs in the latches, which tests/sim/test_latches.py must find."""
+"""Bugs in the latches, which tests/sim/scenarios/test_latches.py must find."""
 
 from kvnode.core.latches import quorums, requester
 from kvnode.core.latches.table import LatchTable, can_share
 from kvnode.runtime.peers.latches import IncomingLatches
-from tests.sim.planted import Mutant
+from tests.sim.bugs.planted import Mutant
 
 
 def _unordered():

@@ -20,7 +20,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.direct import DirectReader
 from kvnode.core.quorum.write_op import WriteOp
-from tests.sim.planted import Place, mutant
+from tests.sim.bugs.planted import Place, mutant
 
 # ---- outcomes ------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, absent_from, decode
-from tests.sim.planted import Place, mutant
+from tests.sim.bugs.planted import Place, mutant
 
 # ---- deletes and trees ---------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Mutants of the data types: each leaves out one rule that their guarantees depend on.
 
-Most of them need a particular order of events, so tests/sim/test_broken_typed.py has a scripted
-history for each. `python -m tests.sim.mutants --typed` searches with random plans instead.
+Most of them need a particular order of events, so tests/sim/bugs/test_broken_typed.py has a
+scripted history for each. `python -m tests.sim.mutants --typed` searches with random plans instead.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvnode.redis.typed.lists import claims, passes
 from kvnode.redis.typed.zsets import repairs, writes
 from kvnode.runtime.clients.validation import Validator
 from kvproto.conditional import Verdict
-from tests.sim.planted import Mutant, Place, everywhere
+from tests.sim.bugs.planted import Mutant, Place, everywhere
 
 TYPED_MUTANTS: dict[str, Mutant] = {}
 

@@ -28,7 +28,7 @@ from kvnode.core.versions import merge
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vote, find, with_vote
 from kvnode.core.versions.record import DamagedRecord, decode, encode
 from kvnode.core.versions.resolve import Decision, SettlementDecision
-from tests.sim.planted import Place, everywhere, mutant
+from tests.sim.bugs.planted import Place, everywhere, mutant
 
 # ---- versions and votes --------------------------------------------------------------------------
 

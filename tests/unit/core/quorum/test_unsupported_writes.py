@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvnode.core.features import FeatureLevel
-from tests.sim.client import Client
-from tests.sim.cluster import Cluster
+from tests.sim.world.client import Client
+from tests.sim.world.cluster import Cluster
 
 KEY = b"#k"
 

@@ -13,9 +13,9 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvproto import counter_writers
-from tests.sim.client import Client
-from tests.sim.cluster import Cluster
-from tests.sim.keys import storage_key
+from tests.sim.world.client import Client
+from tests.sim.world.cluster import Cluster
+from tests.sim.world.keys import storage_key
 from tests.unit.core.quorum.test_unsupported_writes import KEY, count
 
 STORED = storage_key("default", KEY)

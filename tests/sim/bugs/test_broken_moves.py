@@ -1,0 +1,268 @@
+"""Mutants of rebalancing, each with a short scenario that detects it.
+
+Random plans would need thousands of seeds. Each scenario passes on the unmodified store and fails
+with its mutant.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import pytest
+
+from kvnode.core.antientropy.former_replica import FormerReplica
+from kvnode.core.background_messages import KeysResponse
+from kvnode.core.batch import Family
+from kvnode.core.keys import Partition, encode_key
+from kvnode.core.messages import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
+from kvnode.core.reaping.reap_proof import ReapBlocker, ReapProof
+from kvnode.core.ring.ballots import Ballot
+from kvnode.core.ring.member_status import ClusterView
+from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
+from kvnode.core.ring.preference_lists import PreferenceLists
+from kvnode.core.ring.topology import Keyspace, Topology, Transfer
+from kvnode.core.ring.types import VACANT
+from kvnode.core.settings import Limits
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.resolve import counted_votes
+from tests.sim.bugs.planted import Mutant, Place, planted
+from tests.sim.checks.handing_on import check_drain
+from tests.sim.checks.healing import end_well
+from tests.sim.checks.history import OK
+from tests.sim.checks.invariants import states_of
+from tests.sim.checks.story import Broken
+from tests.sim.scenarios.test_anti_entropy import CONVERGE_US, REAP_US
+from tests.sim.scenarios.test_cluster import conflicted
+from tests.sim.scenarios.test_transfers import is_still
+from tests.sim.world.client import Client
+from tests.sim.world.cluster import Cluster
+
+S = 1_000_000
+KEY = b"k"
+NAME = encode_key("default", KEY)
+ONE = Keyspace(name="one", n=1, r=1, w=1, sloppy=False)
+BRING_RECORDS = (ReplicaWrite, ReplicaReadReply, KeysResponse)
+
+
+# ---- bugs ----------------------------------------------------------------------------------------
+
+
+def no_hand_over() -> Sequence[Place]:
+    """As soon as newcomers are proven the old row is forgotten, and some may read by it still."""
+
+    def broken(self: PreferenceLists, partition: int) -> None:
+        self.read[partition] = self.moving.pop(partition).owners
+
+    return [(PreferenceLists, "hand_over", broken)]
+
+
+def hand_over_waits_for_nobody() -> Sequence[Place]:
+    """The old row is forgotten although most of it may not have heard that another one is read."""
+    return [(ClusterView, "late", lambda self, topology, partition: ())]
+
+
+def terms_ignored() -> Sequence[Place]:
+    """A newcomer counts as proven by what it told in an earlier term."""
+
+    def broken(self: ClusterView, topology: Topology, partition: int, number: int) -> bool:
+        return partition in self.statuses[number].proven
+
+    return [(ClusterView, "_is_proven", broken)]
+
+
+def who_moves_forward_is_believed() -> Sequence[Place]:
+    """Owners change places though keyspaces have different n: who was the last of three comes first
+    and keeps its floors, but has nothing of what has one copy."""
+    return [(PreferenceLists, "is_free", True)]
+
+
+def reaped_by_the_row_that_is_read() -> Sequence[Place]:
+    """While copies move, a tombstone goes whatever the owners of the other row have seen."""
+    obstacle, is_proven = ReapProof._obstacle, ReapProof._is_proven
+
+    def is_read(self: ReapProof, node: NodeNumber, partition: Partition) -> bool:
+        return node in self._replica.topology.owner_numbers[partition]
+
+    def obstacle_of_read(
+        self: ReapProof, node: NodeNumber, partition: Partition, held: Record
+    ) -> ReapBlocker | None:
+        return obstacle(self, node, partition, held) if is_read(self, node, partition) else None
+
+    def is_proven_if_read(self: ReapProof, node: NodeNumber, partition: Partition) -> bool:
+        return is_proven(self, node, partition) or not is_read(self, node, partition)
+
+    return [
+        (ReapProof, "_obstacle", obstacle_of_read),
+        (ReapProof, "_is_proven", is_proven_if_read),
+    ]
+
+
+def former_owner_deletes_at_once() -> Sequence[Place]:
+    """A copy goes as soon as others own its partition, whatever they lack of it."""
+    return [(FormerReplica, "_is_empty", lambda self, partition: True)]
+
+
+def copied_from_anybody() -> Sequence[Place]:
+    """A newcomer copies from whoever answers first, who may lack the votes of the one that goes."""
+    return [(Topology, "predecessor", lambda self, partition, newcomer: VACANT)]
+
+
+# ---- plans ---------------------------------------------------------------------------------------
+
+
+def transfer(cluster: Cluster) -> Transfer | None:
+    return cluster.topology.transfer(cluster.partition_of(NAME))
+
+
+def filled(cluster: Cluster) -> tuple[NodeNumber, NodeNumber]:
+    """Drain a replica of the key until its replacement is just proven, and return both nodes."""
+    partition, (*_, leaving) = cluster.partition_of(NAME), cluster.owners(NAME)
+    assert Client(cluster, 0).put(KEY, b"old").outcome == OK
+    cluster.change(leaving, b"drained", SetNode(f"n{leaving}", weight=0))
+    assert cluster.run(30 * S, until=lambda: transfer(cluster) is not None)
+    (newcomer,) = cluster.topology.pending_replicas(partition)
+    incarnation = cluster.hosts[newcomer].incarnation
+    assert incarnation is not None
+
+    def is_there() -> bool:
+        began = incarnation.topology.term(partition, newcomer) > 1
+        return began and incarnation.replica.proofs.is_proven(partition)
+
+    assert cluster.run(30 * S, until=is_there)
+    return leaving, newcomer
+
+
+def most_of_the_old_row_is_cut_off(cluster: Cluster) -> None:
+    leaving, _ = filled(cluster)
+    behind = next(node for node in cluster.owners(NAME) if node != leaving)
+    others = [node for node in cluster.hosts if node not in (leaving, behind)]
+    for node in others:
+        cluster.cut(leaving, node)
+        cluster.cut(behind, node)
+    cluster.run(20 * S)
+    writing = next(node for node in others if node in cluster.owners(NAME))
+    Client(cluster, 1).put(KEY, b"new", at=writing)
+    assert Client(cluster, 2).get(KEY, at=behind).value == b"old"
+
+
+def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
+    _, newcomer = filled(cluster)
+    others = [host for number, host in cluster.hosts.items() if number != newcomer]
+    partition = cluster.partition_of(NAME)
+
+    def is_known() -> bool:
+        reported = [
+            host.incarnation.rebalancer.view.statuses.get(newcomer)
+            for host in others
+            if host.incarnation
+        ]
+        return all(each is not None and partition in each.proven for each in reported)
+
+    assert cluster.run(S, until=is_known)
+    for node in cluster.hosts:
+        cluster.network.link(newcomer, node).holds = lambda reported: type(reported) is not Ballot
+    for number, order in enumerate((TransferAction.CANCEL, TransferAction.RESUME)):
+        cluster.change(others[0].number, b"%d" % number, SteerTransfers(order))
+        cluster.run(S)
+    cluster.run(5 * S)
+
+
+def owners_of_different_numbers_of_copies_change(cluster: Cluster) -> None:
+    """The first replica is the only one for a keyspace with n = 1."""
+    keys = [b"%d" % number for number in range(40)]
+    for key in keys:
+        assert Client(cluster, 0).put(key, b"v", keyspace=ONE.name).outcome == OK
+    for weight in (0.0, 1.0):
+        cluster.change(1, b"%f" % weight, SetNode("n2", weight=weight))
+        cluster.run(2 * S)
+        assert cluster.run(100 * S, until=lambda: is_still(cluster.topology))
+    assert [Client(cluster, 1).get(key, keyspace=ONE.name).value for key in keys] == [b"v"] * 40
+
+
+def a_proven_newcomer_misses_a_delete(cluster: Cluster) -> None:
+    _, newcomer = filled(cluster)
+    cluster.isolate(newcomer)
+    assert Client(cluster, 1).delete(KEY).outcome == OK
+    cluster.run(REAP_US + CONVERGE_US)
+    assert transfer(cluster) is not None
+    cluster.heal()
+    end_well(cluster, [("default", KEY)])
+
+
+def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
+    leaving, _ = filled(cluster)
+    writer, others = Client(cluster, 1), [node for node in cluster.hosts if node != leaving]
+    for node in others:
+        writer.cut(node)
+        cluster.network.link(leaving, node).holds = lambda reported: type(reported) in BRING_RECORDS
+    writer.put(KEY, b"new", at=leaving, timeout_us=S // 10, wait=False)
+    assert cluster.run(30 * S, until=lambda: is_still(cluster.topology))
+    cluster.run(S // 10)  # all nodes learn the new topology
+    for node in others:
+        cluster.network.release(leaving, node)  # too late to be accepted
+    end_well(cluster, [("default", KEY)])
+    assert Client(cluster, 2).get(KEY).value == b"new"
+
+
+def a_vote_is_with_who_leaves_alone(calm: Cluster) -> None:
+    """Drain the only replica that knows of its own vote, without concurrent writes.
+
+    Two of three replicas voted for the older value. One of them is repaired last, so that no other
+    node has its vote.
+    """
+    cluster, (a, leaving, c) = conflicted(calm.seed, limits=Limits(settle_after_ms=86_400_000))
+    for source, target in ((a, c), (c, a), (a, leaving)):
+        (held,) = cluster.hosts[source].engine.multi_get(Family.RECORDS, [NAME])
+        repair = ReplicaWrite(0, NAME, held, cluster.now_us + S, WriteKind.REPAIR, 0)
+        cluster.inject(source, target, repair)
+        cluster.run(S // 100)
+    cluster.heal()
+    knows = [node for node, held in states_of(cluster, NAME) if leaving in counted_votes(held)]
+    assert knows == [leaving]
+    for node in cluster.hosts:  # so that the other replicas respond first
+        cluster.network.link(leaving, node).delay_us = (20_000, 30_000)
+    check_drain(cluster, leaving, [("default", KEY)])
+
+
+class Case(NamedTuple):
+    """A mutant and the scenario that detects it."""
+
+    bug: Callable[[], Sequence[Place]]
+    plan: Callable[[Cluster], None]
+    breaks: str
+
+
+CASES = (
+    Case(no_hand_over, most_of_the_old_row_is_cut_off, "5-read-is-current"),
+    Case(hand_over_waits_for_nobody, most_of_the_old_row_is_cut_off, "5-read-is-current"),
+    Case(terms_ignored, a_newcomer_begins_again_and_is_not_heard, "10-proven-before-read"),
+    Case(
+        who_moves_forward_is_believed,
+        owners_of_different_numbers_of_copies_change,
+        "10-former-owners-keep",
+    ),
+    Case(reaped_by_the_row_that_is_read, a_proven_newcomer_misses_a_delete, "2-reaped-with-proof"),
+    Case(
+        former_owner_deletes_at_once,
+        who_leaves_has_the_only_copy_of_a_write,
+        "10-former-owners-keep",
+    ),
+    Case(copied_from_anybody, a_vote_is_with_who_leaves_alone, "7-a-transfer-decides-nothing"),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.bug.__name__)
+def test_rebalancing_mutant_is_detected_by_its_scenario(case: Case, seed: int) -> None:
+    case.plan(linked(seed))
+    bug = Mutant(case.bug.__name__, case.bug.__doc__ or "", case.bug)
+    with planted(bug), pytest.raises(Broken) as found:
+        case.plan(linked(seed))
+    assert found.value.invariant == case.breaks, str(found.value)
+
+
+def linked(seed: int) -> Cluster:
+    cluster = Cluster(seed, keyspaces=(Keyspace(name="default", sloppy=False), ONE))
+    cluster.run(S)
+    return cluster

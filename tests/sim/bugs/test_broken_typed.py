@@ -1,0 +1,412 @@
+"""Each rule of the data types is needed: a scripted history breaks an invariant without it.
+
+Every history runs on the unmodified code, where it must break nothing, and with each mutant that it
+is meant to find (tests/sim/bugs/typed.py). The key's replicas are called a, b and c, and the other
+nodes d and e. Node a runs the cleanup job.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from kvnode.core.messages import ReplicaRead, ReplicaWrite, WriteKind
+from kvnode.redis.isolation import watching
+from tests.sim.bugs.planted import planted
+from tests.sim.bugs.typed import TYPED_MUTANTS
+from tests.sim.checks.story import Broken
+from tests.sim.checks.typed_queues import MOVED
+from tests.sim.scenarios.conditional_stage import is_exchange
+from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, NAME, Stage, is_member_write, staging
+from tests.sim.workloads import typed_workloads
+
+HISTORIES = {}
+"""The history that finds each mutant, by the mutant's name."""
+
+
+@pytest.fixture(autouse=True)
+def _staging(monkeypatch):
+    monkeypatch.setattr(typed_workloads, "HEALING_S", 25)
+    with staging():
+        yield
+
+
+def finds(*mutants):
+    """Register a history as the one that finds these mutants."""
+
+    def register(history):
+        HISTORIES.update(dict.fromkeys(mutants, history))
+        return history
+
+    return register
+
+
+def is_write(message):
+    return type(message) is ReplicaWrite
+
+
+def is_handoff(message):
+    return is_write(message) and message.kind is WriteKind.HANDOFF
+
+
+def compares_replicas(message):
+    """Select the requests of anti-entropy, but not the cleanup job's question about hints."""
+    return is_exchange(message) and bool(message[1])
+
+
+def spreads_members(message):
+    """Return whether a message can bring a member to another replica, or find that one lacks it."""
+    is_request = is_write(message) or type(message) is ReplicaRead
+    return compares_replicas(message) or (is_request and message.key != NAME)
+
+
+# ---- deleting and creating a key -------------------------------------------------------------
+
+
+@finds("unswept")
+def key_is_deleted():
+    stage = Stage()
+    a, b, _ = stage.nodes
+    stage.call(a, f"SADD {KEY} x")
+    stage.call(b, f"DEL {KEY}")
+    stage.run(CLEANUP_S)
+    return stage
+
+
+@finds("creation clears", "never checked")
+def both_sides_create_the_key():
+    stage = Stage(nodes=5)
+    a, _, c, d, _ = stage.nodes
+    stage.separate((c, d))
+    stage.call(a, f"SADD {KEY} x")
+    stage.call(c, f"SADD {KEY} y")
+    stage.heal()
+    stage.run(CLEANUP_S)  # The scrub has passed, and does not check the key again.
+    return stage
+
+
+@finds("last header wins")
+def one_side_creates_the_key_after_the_other_has_deleted_it():
+    stage = Stage(nodes=5)
+    a, _, c, d, _ = stage.nodes
+    stage.separate((c, d))
+    stage.call(a, f"SADD {KEY} x")
+    stage.call(a, f"DEL {KEY}")
+    stage.call(c, f"SADD {KEY} y")
+    return stage
+
+
+@finds("never restored")
+def one_side_adds_a_member_after_the_other_has_deleted_the_key():
+    stage = Stage(nodes=5)
+    a, _, c, d, _ = stage.nodes
+    stage.call(a, f"SADD {KEY} x")
+    stage.separate((c, d))
+    stage.call(a, f"DEL {KEY}")
+    stage.call(c, f"SADD {KEY} y")
+    return stage
+
+
+@finds("emptying clears")
+def one_side_empties_the_key_after_the_other_has_added_a_member():
+    stage = Stage(nodes=5)
+    a, _, c, d, _ = stage.nodes
+    stage.call(a, f"SADD {KEY} x")
+    stage.call(a, f"PEXPIRE {KEY} 1000000")
+    stage.separate((c, d))
+    stage.call(c, f"SADD {KEY} y")
+    stage.call(a, f"SREM {KEY} x")
+    return stage
+
+
+# ---- the sweep ---------------------------------------------------------------------------------
+
+
+def member_is_delayed_past_a_delete(seconds, **limits):
+    stage = Stage(**limits)
+    stage.run(3)  # Nodes that have just started do not clean up.
+    a, b, _ = stage.nodes
+    held = stage.delay(b, is_member_write)
+    add = stage.begin(b, f"SADD {KEY} x")
+    stage.until(lambda: held)
+    add.stamped_us = stage.world.now_us
+    stage.run(0.1)
+    stage.call(a, f"DEL {KEY}")
+    stage.run(seconds)
+    held[0]()
+    stage.run(CLEANUP_S)
+    return stage
+
+
+@finds("late write")
+def member_is_delayed_until_the_key_is_reaped():
+    return member_is_delayed_past_a_delete(CLEANUP_S)
+
+
+@finds("sweep without grace")
+def member_is_delayed_by_less_than_the_timeout():
+    return member_is_delayed_past_a_delete(2, timeout_ms=2_000, exchange_interval_ms=500)
+
+
+@finds("sweep despite hints")
+def member_waits_in_hints():
+    stage = Stage(nodes=5)
+    a, b, c, d, e = stage.nodes
+    stage.call(a, f"SADD {KEY} x")
+    held = stage.delay(d, is_member_write)
+    add = stage.begin(d, f"SADD {KEY} y")
+    stage.until(lambda: held)
+    stage.separate((d, e))
+    held[0]()
+    stage.until(lambda: add.outcome)
+    stage.run(0.1)
+    stage.call(a, f"DEL {KEY}")
+    stage.heal(keeps=(is_handoff, (d, e), (a, b, c)))
+    stage.run(CLEANUP_S)
+    stage.heal()
+    stage.run(CLEANUP_S)
+    return stage
+
+
+@finds("sweep of two replicas")
+def member_reaches_only_one_replica():
+    stage = Stage()
+    a, b, c = stage.nodes
+    stage.call(a, f"SADD {KEY} x")
+    stage.hold(spreads_members, (a, b), (c,))
+    stage.hold(lambda message: is_write(message) or compares_replicas(message), (c,), (a, b))
+    stage.attempt(c, f"SADD {KEY} y")
+    stage.call(a, f"DEL {KEY}")
+    stage.run(CLEANUP_S)
+    stage.heal()
+    stage.run(CLEANUP_S)
+    return stage
+
+
+@finds("sweep stamps now")
+def member_is_added_again_during_the_sweep():
+    stage = Stage()
+    a, b, _ = stage.nodes
+    stage.call(b, f"SADD {KEY} x")
+    held = stage.delay(a, is_member_write)
+    stage.call(b, f"DEL {KEY}")
+    stage.until(lambda: held)
+    stage.call(b, f"SADD {KEY} x")
+    held[0]()
+    return stage
+
+
+# ---- a member without a header -----------------------------------------------------------------
+
+
+def replica_misses_the_whole_cleanup(**limits):
+    """Let an emptied key be cleaned up. Node c still has the old header, and is then cut off."""
+    stage = Stage(nodes=5, **limits)
+    a, b, c, d, e = stage.nodes
+    stage.call(a, f"SADD {KEY} x")
+    stage.run(CLEANUP_S)  # The scrub has passed, and does not check the key again.
+    stage.call(a, f"SREM {KEY} x")
+    stage.until(lambda: all(stage.records(node).keys() == {NAME} for node in (a, b, c)))
+    stage.hold(lambda it: is_write(it) or compares_replicas(it), (a, b), (c,))
+    stage.hold(compares_replicas, (c,), (a, b))
+    stage.until(lambda: stage.is_closed(b))
+    stage.separate((c, d, e))
+    return stage
+
+
+@finds("header reaped despite hints", "unchecked after reaping")
+def member_waits_in_hints_while_the_header_is_reaped():
+    stage = replica_misses_the_whole_cleanup()
+    a, b, c, d, e = stage.nodes
+    held = stage.delay(d, is_member_write)
+    add = stage.begin(d, f"SADD {KEY} y")
+    stage.until(lambda: held)
+    stage.separate((c,))
+    held[0]()
+    stage.until(lambda: add.outcome)
+    stage.heal(keeps=(is_handoff, (d, e), (a, b, c)))
+    stage.run(CLEANUP_S)
+    return stage
+
+
+@finds("hidden by a plain delete")
+def key_is_deleted_again_just_after_its_header_was_reaped():
+    stage = replica_misses_the_whole_cleanup(max_skew_ms=5_000)
+    a, b, c, _, _ = stage.nodes
+    stage.call(c, f"SADD {KEY} y")
+    stage.heal()
+    stage.until(lambda: not any(NAME in stage.records(node) for node in (a, b, c)))
+    stage.call(a, f"DEL {KEY}")
+    stage.run(CLEANUP_S)
+    return stage
+
+
+# ---- sorted sets -------------------------------------------------------------------------------
+
+
+def zadd_stops_after_its_first_write(stage, node):
+    """Begin a ZADD. Return it, and the function that lets it make its second write."""
+    first = stage.delay(node, is_member_write)
+    add = stage.begin(node, f"ZADD {KEY} 2 y")
+    stage.until(lambda: first)
+    second = stage.delay(node, is_member_write)
+    first[0]()
+    stage.until(lambda: second)
+    return add, second[0]
+
+
+@finds("member before index")
+def node_dies_in_the_middle_of_a_zadd():
+    stage = Stage()
+    a, b, _ = stage.nodes
+    stage.call(a, f"ZADD {KEY} 1 x")
+    stage.run(CLEANUP_S)  # The scrub has passed, and does not check the key again.
+    zadd_stops_after_its_first_write(stage, b)
+    stage.restart(b)
+    return stage
+
+
+@finds("reader deletes newer entry")
+def range_is_read_in_the_middle_of_a_zadd():
+    stage = Stage()
+    a, b, _ = stage.nodes
+    add, go_on = zadd_stops_after_its_first_write(stage, b)
+    stage.call(a, f"ZRANGE {KEY} 0 -1 WITHSCORES")
+    go_on()
+    stage.until(lambda: add.outcome)
+    stage.call(a, f"ZRANGE {KEY} 0 -1 WITHSCORES")
+    return stage
+
+
+# ---- lists -------------------------------------------------------------------------------------
+
+
+@finds("plain pop")
+def both_sides_pop():
+    stage = Stage(nodes=5)
+    a, _, c, d, _ = stage.nodes
+    stage.call(a, f"RPUSH {KEY} x")
+    stage.separate((c, d))
+    stage.attempt(a, f"LPOP {KEY}")
+    stage.attempt(c, f"LPOP {KEY}")
+    return stage
+
+
+@finds("no pass")
+def item_arrives_by_a_late_hint():
+    stage = Stage(nodes=5)
+    a, b, c, d, e = stage.nodes
+    stage.call(a, f"RPUSH {KEY} x")
+    stage.separate((c, d))
+    stage.call(c, f"RPUSH {KEY} y")
+    stage.separate((c,))
+    stage.hold(lambda it: is_handoff(it) and it.key != NAME, (d,), (a, b))
+    for node in (a, b, e):
+        stage.world.reconnect(d, node)
+    stage.run(3)
+    assert stage.call(a, f"LRANGE {KEY} 0 -1") == ["x"], "the history went otherwise"
+    return stage
+
+
+@finds("move deletes first")
+def nodes_die_in_the_middle_of_a_move():
+    stage = Stage()
+    stage.call(1, f"RPUSH {KEY} x")
+    held = [stage.delay(node, is_member_write) for node in stage.nodes]
+    stage.begin(1, f"LMOVE {KEY} {KEY}{MOVED} LEFT RIGHT")
+    stage.until(lambda: any(held))
+    stage.restart(*stage.nodes)
+    return stage
+
+
+@finds("late move under the watermark")
+def move_is_completed_after_its_destination_was_cleaned_up():
+    stage = nodes_die_in_the_middle_of_a_move()
+    moved = KEY + MOVED
+    stage.call(1, f"RPUSH {moved} y")
+    stage.call(1, f"PEXPIRE {moved} 1000000")  # The pop then marks the list as empty at once.
+    stage.call(1, f"LPOP {moved}")
+    stage.until(lambda: stage.is_closed(1, moved))
+    stage.call(1, f"RPUSH {moved} z")
+    return stage
+
+
+@finds("push joins the batch")
+def job_is_written_slowly_and_then_queued():
+    stage = Stage()
+    stage.call(2, "SADD &jobs old")
+    stage.begin(2, f"BLPOP {KEY} 5")
+    held = stage.delay(1, lambda it: is_member_write(it) and it.collection == b"&jobs")
+    stage.workloads.send(1, "SADD &jobs job", f"RPUSH {KEY} job")
+    stage.until(lambda: held)
+    stage.run(0.5)
+    held[0]()
+    return stage
+
+
+# ---- watched transactions ----------------------------------------------------------------------
+
+
+@finds("reads not repeated")
+@patch.object(watching, "COMPARED_MEMBERS", 0)  # All members are in the middle of the key.
+def two_transactions_watch_one_key():
+    stage = Stage()
+    stage.workloads.transact(1, "first", KEY, "&shared")
+    stage.run(1)
+    for node in (1, 2):
+        stage.workloads.transact(node, f"at-{node}", KEY, "&shared")
+    stage.run(1)
+    return stage
+
+
+@finds("written keys unlocked")
+def two_transactions_write_one_key():
+    stage = Stage()
+    held = stage.delay(1, lambda it: is_member_write(it) and it.collection == KEY.encode())
+    stage.workloads.transact(1, "slow", KEY, "&shared")
+    stage.until(lambda: held)
+    stage.workloads.transact(2, "fast", "&other", "&shared")
+    stage.run(0.5)
+    held[0]()
+    return stage
+
+
+# ---- the tests ---------------------------------------------------------------------------------
+
+
+def test_expire_succeeds_if_only_its_check_for_an_empty_key_fails():
+    stage = Stage(nodes=5)
+    _, _, c, d, _ = stage.nodes
+    stage.separate((c, d))
+    stage.call(c, f"SADD {KEY} x")
+    assert stage.call(c, f"PEXPIRE {KEY} 1000000") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("history", dict.fromkeys(HISTORIES.values()))
+def test_unmodified_code_passes_the_history(history):
+    history().check()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TYPED_MUTANTS)
+def test_scripted_history_finds_the_mutant(name):
+    mutant = TYPED_MUTANTS[name]
+    with planted(mutant), pytest.raises(Broken) as broken:
+        HISTORIES[name]().check()
+    assert broken.value.invariant == mutant.breaks
+
+
+@pytest.mark.parametrize("name", TYPED_MUTANTS)
+def test_mutant_fits_the_code(name):
+    with planted(TYPED_MUTANTS[name]):
+        pass
+
+
+def test_testing_page_lists_every_mutant_with_the_invariant_that_it_breaks():
+    page = (Path(__file__).resolve().parents[3] / "docs/internals/testing.md").read_text()
+    rows = re.findall(r"^\| `([^`]+)` \| [^|]+ \| (14-[a-z-]+) \|", page, re.MULTILINE)
+    assert dict(rows) == {name: mutant.breaks for name, mutant in TYPED_MUTANTS.items()}

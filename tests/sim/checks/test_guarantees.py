@@ -1,0 +1,115 @@
+"""docs/guarantees.md agrees with the checker's excuses and with what a simulated cluster does."""
+
+from __future__ import annotations
+
+import re
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.ring.changes import CreateKeyspace
+from kvnode.core.ring.topology import Keyspace
+from kvproto import kv_pb2
+from tests.sim.checks.counters import Counters
+from tests.sim.checks.excuses import Excuse
+from tests.sim.checks.history import OK
+from tests.sim.workloads.listing import Listing
+from tests.sim.world.client import Client
+from tests.sim.world.cluster import PARTITIONS, Cluster
+from tests.sim.world.keys import storage_key
+from tests.sim.world.touching import touch
+
+PAGE = (Path(__file__).parents[3] / "docs" / "guarantees.md").read_text()
+PROMISES, EXCEPTIONS = PAGE.split("\n## Exceptions\n")
+AVAILABILITY = [
+    [cell.strip() for cell in line.strip("|").split("|")]
+    for line in PAGE.splitlines()
+    if re.match(r"\| \d+ \| \d+ \|", line)
+]
+SECOND_US = 1_000_000
+
+
+def test_the_page_lists_exactly_the_excuses_of_the_checker():
+    assert re.findall(r"^### (.+)$", EXCEPTIONS, re.MULTILINE) == list(Excuse)
+
+
+@pytest.mark.parametrize("excuse", Excuse)
+def test_each_exception_limits_a_guarantee_and_says_how_to_avoid_it(excuse):
+    section = EXCEPTIONS.split(f"### {excuse}\n")[1].split("\n### ")[0]
+    assert f"[{excuse}](#{excuse})" in PROMISES
+    assert "**To avoid it,**" in section
+
+
+def test_the_availability_table_has_a_row_for_each_case():
+    assert [row[:3] for row in AVAILABILITY] == [
+        [nodes, down, quorum] for nodes in "35" for down in "123" for quorum in ("strict", "sloppy")
+    ]
+
+
+def key_in_each_partition(cluster, prefix):
+    found = {}
+    for number in count():
+        key = b"%b%d" % (prefix, number)
+        found.setdefault(cluster.partition_of(storage_key("default", key)), key)
+        if len(found) == PARTITIONS:
+            return [found[partition] for partition in range(PARTITIONS)]
+    raise AssertionError
+
+
+def succeeded(cluster, calls):
+    """Wait for the calls to end, and return which of them succeeded."""
+    assert cluster.run(10 * SECOND_US, until=lambda: all(call.outcome for call in calls))
+    return [call.outcome == OK for call in calls]
+
+
+def share(results):
+    return "all" if all(results) else "some" if any(results) else "none"
+
+
+@pytest.mark.parametrize("row", AVAILABILITY, ids=lambda row: "-".join(row[:3]))
+def test_the_availability_table_matches_a_simulated_cluster(row):
+    nodes, down, is_sloppy = int(row[0]), int(row[1]), row[2] == "sloppy"
+    cluster = Cluster(1, nodes=nodes, keyspace=Keyspace(name="default", sloppy=is_sloppy))
+    cluster.run(SECOND_US)
+    old, new, deleted, counted = (
+        key_in_each_partition(cluster, prefix) for prefix in (b"old", b"new", b"gone", b"#")
+    )
+    writer, reader = Client(cluster, 1), Client(cluster, 2)
+    assert all(succeeded(cluster, [writer.put(key, key, w=3, wait=False) for key in old]))
+    replicas = [cluster.owners(storage_key("default", key)) for key in old]
+    for node in replicas[0][:down]:
+        cluster.hosts[node].kill()
+    cluster.run(SECOND_US)
+    running = [
+        sum(cluster.hosts[node].incarnation is not None for node in each) for each in replicas
+    ]
+    quickly = {"timeout_us": SECOND_US // 2, "wait": False}
+
+    gets = succeeded(cluster, [reader.get(key, **quickly) for key in old])
+    absent = succeeded(cluster, [reader.get(key, **quickly) for key in new])
+    touches = succeeded(cluster, [touch(reader, key, 60_000, **quickly) for key in old])
+    puts = succeeded(cluster, [writer.put(key, key, **quickly) for key in new])
+    deletes = succeeded(cluster, [writer.put(key, None, **quickly) for key in deleted])
+    counters = Counters(cluster)
+    added = [counters.add(writer, "default", k.decode(), timeout_us=SECOND_US) for k in counted]
+    increments = succeeded(cluster, added)
+    reads = [reader.get(key, **quickly) for key in new]
+    fresh = succeeded(cluster, reads)
+    listing = Listing(cluster, "all", kv_pb2.ListRequest(), for_us=3 * SECOND_US)
+    (is_listed,) = succeeded(cluster, [listing])
+    alive = next((node for node, host in cluster.hosts.items() if host.incarnation is not None), 1)
+    outcomes = cluster.change(alive, b"change", CreateKeyspace("other", {}))
+    cluster.run(SECOND_US, until=lambda: bool(outcomes))
+    is_changed = bool(outcomes) and outcomes[0].result is ProposalResult.MADE
+
+    answers = {True: "yes", False: "no"}
+    found = [share(puts), share(gets), share(fresh), answers[is_listed], answers[is_changed]]
+    assert found == row[3:]
+    assert gets == absent == touches == [each >= 2 for each in running]
+    assert puts == deletes == increments == fresh
+    assert puts == ([nodes - down >= 2] * PARTITIONS if is_sloppy else gets)
+    assert all(
+        read.value == key for read, key in zip(reads, new, strict=True) if read.outcome == OK
+    )

@@ -1,0 +1,126 @@
+"""The checker detects a turn that does more work than its input justifies."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.background_messages import (
+    BackgroundRequests,
+    BackgroundResponses,
+    Fence,
+    KeysResponse,
+    LogLosers,
+)
+from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.keys import encode_key
+from kvnode.core.messages import (
+    ConflictsRestored,
+    Instant,
+    Outbox,
+    PeerReplies,
+    PeerRequests,
+    ReplicaRead,
+    Scan,
+    Scanned,
+)
+from kvnode.core.node import Turn
+from kvnode.core.settings import Limits
+from kvnode.core.versions.dvvset import Dot
+from kvnode.core.versions.record import Encoded
+from tests.sim.checks.story import Broken
+from tests.sim.checks.turns import check_turn, items_of
+from tests.sim.world.cluster import Cluster
+
+KEY = encode_key("default", b"k")
+READ = ReplicaRead(1, KEY, Instant(1), b"")
+LIMITS = replace(Limits(), exchange_window=1, settle_window=1, hint_window=1)
+
+
+def turn_of(
+    *, messages: int = 0, entries: int = 0, node_clock: int = 0, slices: int = 0, limit: int = 1
+) -> Turn:
+    batch = WriteBatch()
+    for number in range(entries):
+        batch.put(Family.RECORDS, b"%d" % number, b"")
+    for number in range(node_clock):
+        batch.delete(Family.FLOORS, b"%d" % number)
+    scan = Scan(1, Family.RECORDS, b"", None, limit)
+    return Turn(1, batch, Outbox(peers={2: [READ] * messages}, scans=[scan] * slices))
+
+
+TOPOLOGY = Cluster(1, nodes=3).topology
+
+
+def check(
+    turn: Turn, *, items: int = 1, waiting: int = 0, fetched: int = 0, incarnations: int = 3
+) -> None:
+    check_turn(
+        turn,
+        items=items,
+        waiting=waiting,
+        fetched=fetched,
+        limits=LIMITS,
+        topology=TOPOLOGY,
+        incarnations=incarnations,
+    )
+
+
+def test_items_of_counts_the_requests_and_scan_results_in_events() -> None:
+    requests = PeerRequests(1, reads=[READ, READ])
+    assert items_of([requests, PeerReplies(1), Scanned(1, [(b"", b"")]), Scanned(2, None)]) == 5
+
+
+def test_each_losing_sibling_to_log_counts_as_one_input_item() -> None:
+    dots = tuple(Dot(7, counter) for counter in range(1, 128))
+    query = LogLosers(1, KEY, Fence(1, 7, b"digest"), 0, Dot(7, 128), dots, "votes")
+    logged = turn_of(entries=len(dots))
+
+    check(logged, items=items_of([BackgroundRequests(2, [query])]))
+
+    with pytest.raises(Broken, match="127 entries written"):
+        check(logged, items=items_of([BackgroundRequests(2, [query._replace(losers=dots[:1])])]))
+
+
+def test_each_restored_conflict_log_entry_counts_as_one_input_item() -> None:
+    assert items_of([ConflictsRestored([(b"", b"")] * 127, 1)]) == 128
+
+
+def test_each_streamed_record_counts_as_one_input_item() -> None:
+    copies = KeysResponse(1, True, (KEY,) * 127, (), True, b"", (Encoded(b"record"),) * 127)
+    assert items_of([BackgroundResponses(2, [copies])]) == 128
+    assert items_of([BackgroundResponses(2, [copies._replace(records=())])]) == 1
+
+
+def test_turn_may_reset_the_floors_of_all_partitions_and_incarnations() -> None:
+    dropped = turn_of(
+        entries=1, node_clock=21 * TOPOLOGY.partitions
+    )  # plus the entries of their terms
+    check(dropped, incarnations=20)
+    with pytest.raises(Broken, match="168 floors written in one turn, the bound is 160"):
+        check(dropped, incarnations=19)
+
+
+def test_turn_within_the_bounds_of_its_input_passes() -> None:
+    check(turn_of(messages=12, entries=20, slices=2, limit=64), items=2, fetched=2)
+
+
+@pytest.mark.parametrize(
+    ("turn", "fetched", "what"),
+    [
+        (turn_of(messages=30), 0, "messages sent"),
+        (turn_of(entries=200), 0, "entries written"),
+        (turn_of(slices=20), 0, "slices asked for"),
+        (turn_of(slices=1, limit=100_000), 0, "entries of a slice"),
+        (turn_of(), 1_000, "keys fetched"),
+    ],
+    ids=["messages", "entries", "slices", "a long slice", "keys"],
+)
+def test_checker_detects_a_turn_that_exceeds_a_bound(turn: Turn, fetched: int, what: str) -> None:
+    with pytest.raises(Broken, match=rf"9-turns-are-bounded: [\d,]+ {what} in one turn"):
+        check(turn, fetched=fetched)
+
+
+def test_operations_in_flight_raise_the_message_bound_of_a_turn() -> None:
+    check(turn_of(messages=30), waiting=5)

@@ -1,0 +1,156 @@
+"""Replays the plans that once broke an invariant and led to a fix.
+
+Each plan is a JSON file in tests/sim/regressions, shrunk by tests/sim/shrink.py. Its comment
+describes the bug and the fix. Changes to the plan generator do not affect saved plans. Each plan
+must break the same invariant again when its fix is reverted; one that no longer does proves nothing
+and should be deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvnode.core.antientropy.responder import ExchangeResponder
+from kvnode.core.background_messages import TakeOver
+from kvnode.core.conflicts.settler import Settler
+from kvnode.core.messages import Instant, NodeNumber
+from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.quorum.read import Effects, Phase, ReadOp
+from kvnode.core.reaping.reap_proof import ReapProof
+from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.versions import resolve
+from kvnode.core.versions.dvvset import Record, Version
+from kvnode.runtime.clients.service import ClientService
+from kvnode.runtime.peers import incarnations
+from kvnode.runtime.pump import BLOCKED
+from kvproto import peer_pb2
+from tests.sim.bugs.planted import Mutant, Place, planted
+from tests.sim.run import run
+from tests.sim.workloads.plan import Plan
+
+FOLDER = Path(__file__).parent
+PLANS = sorted(FOLDER.glob("*.json"))
+
+
+def test_regression_plans_exist() -> None:
+    assert PLANS
+
+
+@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
+def test_regression_plan_breaks_no_invariant(path: Path) -> None:
+    violation = run(Plan.from_json(path.read_text())).violation
+    assert violation is None, f"{path.name}: {violation.invariant}: {violation.message}"
+
+
+@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
+def test_regression_plan_is_short_commented_and_in_canonical_form(path: Path) -> None:
+    plan = Plan.from_json(path.read_text())
+    assert len(plan.comment) > 40
+    assert len(plan.items()) <= 60
+    assert plan.to_json() == path.read_text()
+
+
+# ---- patches that revert each fix ----------------------------------------------------------
+
+
+def _any_report_is_taken_over() -> list[Place]:
+    def before(self: ExchangeResponder, peer: NodeNumber, query: TakeOver) -> None:
+        view = self._holdings.shared(peer, query.partition)
+        if view is not None:
+            self._holdings.take_over(view, query.report)
+
+    return [(ExchangeResponder, "_take_over", before)]
+
+
+def _late_owners_wake_reads_for_good() -> list[Place]:
+    def before(self: ReadOp, at: int, now: Instant, fx: Effects) -> None:
+        if self._late_until_us and self.phase is Phase.WAITING:
+            at = min(at, self._late_until_us)
+        self._phase_ends_us = Instant(min(at, self.request.deadline_us))
+        fx.wake(self, self._phase_ends_us)
+
+    return [(ReadOp, "_wait_until", before)]
+
+
+def _settling_wakes_for_what_it_may_not_do() -> list[Place]:
+    on_time = Settler.on_time
+
+    def before(self: Settler, tick: Any) -> None:
+        on_time(self, tick)
+        if not tick.is_time_sure:
+            self._wakes_at = self._earliest()
+
+    return [(Settler, "on_time", before)]
+
+
+def _a_life_knows_only_what_it_logged_itself() -> list[Place]:
+    load = ConflictLog.load
+
+    def before(self: ConflictLog, conflicts: int, entries: Iterable[tuple[bytes, bytes]]) -> None:
+        load(self, conflicts, entries)
+        self._recent.clear()
+
+    return [(ConflictLog, "load", before)]
+
+
+def _who_has_met_nobody_counts() -> list[Place]:
+    return [(Coordinator, "_must_be_current", lambda self, op_id: False)]
+
+
+def _who_is_new_serves_at_once() -> list[Place]:
+    why_shut = property(lambda self: BLOCKED if self._pump.is_blocked else "")
+    return [*_who_has_met_nobody_counts(), (ClientService, "_why_shut", why_shut)]
+
+
+def _two_lives_wait_for_one_another() -> list[Place]:
+    question, refusal_of = incarnations.question, incarnations.refusal_of
+
+    def before(
+        node: str, known: incarnations.Incarnation, hello: peer_pb2.Hello, *, is_beside: bool
+    ) -> str | None:
+        is_known = hello.incarnation == known.incarnation
+        return "" if is_known else question(node, known, hello, is_beside=is_beside)
+
+    def answers_for_nobody(*args: Any, alive: int, **more: Any) -> incarnations.ClaimRefusal | None:
+        hello = args[1]
+        return refusal_of(*args, alive=0 if alive == hello.incarnation else alive, **more)
+
+    return [(incarnations, "question", before), (incarnations, "refusal_of", answers_for_nobody)]
+
+
+def _what_a_lost_owner_had_said_counts() -> list[Place]:
+    return [(ReapProof, "on_down", lambda self, peer: None)]
+
+
+def _absence_hides_nothing_among_siblings() -> list[Place]:
+    def before(record: Record, now_ms: int) -> Version:
+        values = (one for one in record.versions if not one.is_absence(now_ms))
+        return max(values, key=lambda one: (one.timestamp, one.dot))
+
+    return [(resolve, "_leader", before)]
+
+
+BEFORE: dict[str, Callable[[], list[Place]]] = {
+    "a-plain-write-among-siblings": _absence_hides_nothing_among_siblings,
+    "a-wiped-node-that-has-met-nobody": _who_is_new_serves_at_once,
+    "an-older-folder-that-has-met-nobody": _who_has_met_nobody_counts,
+    "a-copy-that-was-let-in-while-its-node-was-down": _two_lives_wait_for_one_another,
+    "a-wiped-owner-had-said-what-it-knew": _what_a_lost_owner_had_said_counts,
+    "clock-is-off-and-a-purge-is-due": _settling_wakes_for_what_it_may_not_do,
+    "logged-again-after-a-restart": _a_life_knows_only_what_it_logged_itself,
+    "read-wakes-in-the-past": _late_owners_wake_reads_for_good,
+    "take-over-reaches-a-wiped-life": _any_report_is_taken_over,
+}
+
+
+@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
+def test_regression_plan_fails_when_its_fix_is_reverted(path: Path) -> None:
+    plan = Plan.from_json(path.read_text())
+    with planted(Mutant(path.stem, "as before its fix", BEFORE[path.stem])):
+        violation = run(plan).violation
+    assert violation is not None
+    assert plan.comment.startswith(f"{violation.invariant}: ")

@@ -1,0 +1,74 @@
+"""Latches over the real peer links, with lost links, pauses, false suspicion and dead nodes."""
+
+import pytest
+
+from kvnode.core.latches import requester
+from tests.sim.bugs.latches import LATCH_MUTANTS
+from tests.sim.bugs.planted import planted
+from tests.sim.checks.story import Broken
+from tests.sim.scenarios.typed_stage import KEY, Stage, is_member_write, staging
+from tests.sim.workloads.latch_workload import SECOND_US, LatchWorkload
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("part_size", [2, requester.PART_LATCHES_MAX])
+def test_latches_exclude_make_progress_and_do_not_leak(seed, nodes, part_size, monkeypatch):
+    monkeypatch.setattr(requester, "PART_LATCHES_MAX", part_size)
+    workload = LatchWorkload(seed, nodes)
+    workload.run()
+    assert workload.grants > 500
+
+
+@pytest.mark.parametrize("mutant", LATCH_MUTANTS, ids=lambda mutant: mutant.name)
+def test_latch_workload_finds_the_mutant(mutant):
+    with planted(mutant), pytest.raises(Broken) as broken:
+        LatchWorkload(mutant.seed, 5).run()
+    assert broken.value.invariant == mutant.breaks
+
+
+@pytest.fixture
+def stage():
+    with staging():
+        yield Stage(isolates=True, timeout_ms=5_000)
+
+
+def hold_key(stage, node):
+    """Stop an SADD between its read and its write. Return it, and what lets it go on."""
+    held = stage.delay(node, is_member_write)
+    command = stage.begin(node, f"SADD {KEY} x")
+    stage.until(lambda: held)
+    return command, held[0]
+
+
+@pytest.mark.parametrize("holder", [1, 3])
+@pytest.mark.parametrize(("fault", "seconds"), [("end", 0.5), ("pause", 3)])
+def test_latches_of_a_failed_node_are_soon_free(stage, holder, fault, seconds):
+    hold_key(stage, holder)
+    waiting = stage.begin(2, f"SADD {KEY} x")
+    stage.run(3)
+    assert waiting.outcome is None
+    getattr(stage.world.hosts[holder], fault)()
+    assert stage.world.run(int(seconds * SECOND_US), until=lambda: waiting.outcome is not None)
+    assert waiting.reply == 1
+
+
+def test_running_command_replaces_the_latch_that_a_restarted_replica_has_forgotten(stage):
+    first, go_on = hold_key(stage, 3)
+    stage.restart(1)
+    second = stage.begin(2, f"SADD {KEY} x")
+    stage.run(0.5)
+    go_on()
+    stage.until(lambda: first.outcome and second.outcome)
+    assert (first.reply, second.reply) == (1, 0)
+
+
+def test_both_sides_of_a_partition_write_and_only_the_minority_reports_it(caplog):
+    with staging():
+        stage = Stage(nodes=5, isolates=True)
+        a, _, c, d, _ = stage.nodes
+        stage.separate((c, d))
+        assert stage.call(a, f"SADD {KEY} x") == stage.call(c, f"SADD {KEY} y") == 1
+        counts = [stage.world.hosts[n].incarnation.latches.without_majority for n in (a, c)]
+        assert counts == [0, 1]
+        stage.check()
+    assert "redis_commands_not_isolated count=1" in caplog.text

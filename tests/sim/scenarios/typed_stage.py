@@ -1,0 +1,159 @@
+"""A simulated cluster on which a test scripts a history of Redis commands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import product
+from typing import Any
+
+from kvnode.core.keys import StorageKey
+from kvnode.core.messages import NodeNumber, PeerMessage
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
+from kvnode.runtime.clients.requests import Request, Write
+from kvproto.typed_keys import MemberKey
+from tests.sim.checks import healing
+from tests.sim.checks.history import OK
+from tests.sim.checks.typed_history import Command
+from tests.sim.workloads import knobs
+from tests.sim.workloads.typed_plans import SHORT_KNOBS, SHORT_LIMITS
+from tests.sim.workloads.typed_workloads import TypedWorkloads
+from tests.sim.world.cluster import Cluster
+from tests.sim.world.event_loop import virtual_system
+from tests.sim.world.keys import storage_key
+
+KEY = "&key"
+NAME = storage_key("default", KEY.encode())
+CLEANUP_S = 12
+"""Long enough for a key that was just deleted to be swept and reaped, if nothing prevents that."""
+_SECOND_US = 1_000_000
+Nodes = Sequence[NodeNumber]
+
+
+@contextmanager
+def staging() -> Iterator[None]:
+    """Set up the short times and the virtual system that a `Stage` needs. The scrub runs once."""
+    short = {name: value for name, value in SHORT_KNOBS.items() if name != "core PASS_US"}
+    with knobs.tuned(short), virtual_system():
+        yield
+
+
+def is_member_write(request: Request) -> bool:
+    """Return whether a request stores or removes a member."""
+    return type(request) is Write and type(request.key) is MemberKey
+
+
+class Stage:
+    """A cluster with a sloppy keyspace. `nodes` begins with the three replicas of `KEY`.
+
+    Commands are not isolated by default, so a history can overlap them as a lost latch would.
+    """
+
+    def __init__(self, *, nodes: int = 3, isolates: bool = False, **limits: int) -> None:
+        settings = Limits(**SHORT_LIMITS | {"settle_after_ms": 1_000} | limits)
+        keyspace = Keyspace(name="default", sloppy=True, isolate_commands=isolates)
+        self.world = Cluster(1, nodes=nodes, keyspace=keyspace, limits=settings)
+        self.world.serve_redis()
+        self.nodes = tuple(dict.fromkeys((*self.world.owners(NAME), *self.world.hosts)))
+        self.workloads = TypedWorkloads(self.world)
+        self.run(0.3)
+
+    def begin(self, node: NodeNumber, line: str) -> Command:
+        """Send a command without waiting for its reply."""
+        return self.workloads.send(node, line)[0]
+
+    def attempt(self, node: NodeNumber, line: str) -> Command:
+        """Run a command that may fail."""
+        command = self.begin(node, line)
+        self.until(lambda: command.outcome is not None)
+        self.run(0.05)
+        return command
+
+    def call(self, node: NodeNumber, line: str) -> Any:
+        """Run a command that must succeed, and return its reply."""
+        command = self.attempt(node, line)
+        assert command.outcome == OK, f"the history went otherwise: {command}"
+        return command.reply
+
+    def delay(
+        self, node: NodeNumber, select: Callable[[Request], bool]
+    ) -> list[Callable[[], None]]:
+        """Keep back the next step of a command or sweep on a node that has a selected request.
+
+        Returns:
+            A list that receives the function which lets the step go on.
+        """
+        host, held = self.world.hosts[node], list[Callable[[], None]]()
+        driver = host.redis.service._driver
+        enqueue = driver._enqueue
+
+        def hold(run: Any, requests: list[Request], caller: Any) -> None:
+            if held or not any(map(select, requests)):
+                enqueue(run, requests, caller)
+            else:
+                held.append(partial(host.soon, partial(enqueue, run, requests, caller)))
+
+        driver._enqueue = hold
+        return held
+
+    def hold(self, select: Callable[[PeerMessage], bool], sources: Nodes, targets: Nodes) -> None:
+        """Drop the selected messages between these nodes."""
+        for pair in product(sources, targets):
+            if pair[0] != pair[1]:
+                self.world.network.links[pair].holds = select
+
+    def separate(self, some: Nodes) -> None:
+        """Cut some nodes off from all others, and wait until they have noticed."""
+        for pair in product(some, [node for node in self.nodes if node not in some]):
+            self.world.cut(*pair)
+        self.run(1.5)
+
+    def heal(
+        self, *, keeps: tuple[Callable[[PeerMessage], bool], Nodes, Nodes] | None = None
+    ) -> None:
+        """End all network faults, and then `hold` the messages that `keeps` names.
+
+        The links reconnect, so no node waits for a dropped request.
+        """
+        for pair, link in self.world.network.links.items():
+            if link.holds:
+                link.holds = None
+                self.world.cut(*pair)
+        if keeps is not None:
+            self.hold(*keeps)
+        self.world.heal()
+        self.run(0.5)
+
+    def restart(self, *nodes: NodeNumber) -> None:
+        """Kill the processes of some nodes, and start them again."""
+        for node in nodes:
+            self.world.hosts[node].end("killed")
+        for node in nodes:
+            self.world.hosts[node].start()
+        self.run(0.5)
+
+    def run(self, seconds: float) -> None:
+        """Let time pass."""
+        self.world.run(int(seconds * _SECOND_US))
+
+    def until(self, condition: Callable[[], object]) -> None:
+        """Run until a condition holds, which the history relies on."""
+        is_reached = self.world.run(60 * _SECOND_US, until=lambda: bool(condition()))
+        assert is_reached, "the history went otherwise"
+
+    def records(self, node: NodeNumber) -> dict[StorageKey, bytes]:
+        """Return the header and the members of `KEY` that a node stores."""
+        return self.workloads.histories[KEY].records(node)
+
+    def is_closed(self, node: NodeNumber, key: str = KEY) -> bool:
+        """Return whether the cleanup job has turned a node's header of a key into a tombstone."""
+        record = self.world.watch.cleanup.record(node, storage_key("default", key.encode()))
+        return all(each.is_tombstone for each in record.versions)
+
+    def check(self) -> None:
+        """Heal the cluster, and check its keys as at the end of a random plan."""
+        self.heal()
+        healing.end_well(self.world, ())
+        self.workloads.check_healed()

@@ -1,0 +1,198 @@
+"""Tracks each operation of a simulated client, and reports its result to the checker.
+
+Two invariants are checked here:
+- 5-session-goes-on: a read covers everything that its session had seen when the read began.
+- 5-direct-is-agreed: r replicas returned the same digest for a read that had no coordinator.
+
+The session guarantees are described in docs/use/client.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvclient._routing.operation import Operation
+from kvnode.core.messages import NodeNumber, SessionId
+from kvnode.core.ring.topology import Resolve
+from kvnode.core.versions.context import open_watermark
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, covers, covers_all, join
+from tests.sim.checks.checker import FAILED, OK, Read, Write
+from tests.sim.checks.excuses import Excuse, Finding, Granted
+from tests.sim.world.keys import has_own_rules, is_conditional, storage_key
+
+if TYPE_CHECKING:
+    from tests.sim.world.client import Client
+
+
+class Call:
+    """Receives the result of one client operation."""
+
+    def __init__(self, client: Client, operation: Operation) -> None:
+        self._client = client
+        self._operation = operation
+
+    def done(self) -> bool:
+        return False
+
+    def on_sent(self, node: NodeNumber, session: SessionId) -> None:
+        """Handle an attempt being sent to a node."""
+
+    def _opened(self, context: bytes) -> Context:
+        key = storage_key(self._operation.keyspace, self._operation.key)
+        return self._client.opened(key, context)
+
+
+class Putting(Call):
+    """A write in flight."""
+
+    def __init__(self, client: Client, operation: Operation, write: Write) -> None:
+        super().__init__(client, operation)
+        self._write = write
+
+    def on_sent(self, node: NodeNumber, session: SessionId) -> None:
+        operation, write = self._operation, self._write
+        write.attempts += 1
+        if operation.write_id not in write.write_ids:
+            write.write_ids.append(operation.write_id)
+            write.stamps.append(operation.timestamp)
+            self._client.cluster.watch.on_attempt(write)
+
+    def on_acknowledged(self) -> None:
+        """Handle an acknowledged attempt. The client may still repeat it with a new timestamp."""
+        operation, write = self._operation, self._write
+        if write.acked_us is None:
+            write.acked_us = self._client.cluster.now_us
+        write.may_lose = operation.newer != 0
+        if not self._client.restamps:
+            operation.newer = 0
+        elif self._client.restamps_retries:
+            operation.tries = 1
+
+    def set_result(self, result: Operation, /) -> None:
+        write, error = self._write, result.error
+        if error is None:
+            self._client.learn(write.key, self._opened(result.seen))
+        write.outcome = OK if error is None else error.outcome
+        write.ended_us = self._client.cluster.now_us
+        self._client.cluster.trace("ended", self._client.number, write.outcome, write.value)
+        self._client.cluster.watch.ended(write)
+
+
+class Adding(Call):
+    """An increment in flight."""
+
+    def __init__(
+        self, client: Client, operation: Operation, report: Callable[[str | None, bytes], None]
+    ) -> None:
+        super().__init__(client, operation)
+        self._report = report
+
+    def set_result(self, result: Operation, /) -> None:
+        outcome = OK if result.error is None else result.error.outcome
+        self._client.cluster.trace("ended", self._client.number, outcome, result.by)
+        self._report(outcome, result.shown)
+
+
+class Getting(Call):
+    """A read in flight."""
+
+    def __init__(
+        self,
+        client: Client,
+        operation: Operation,
+        read: Read,
+        then: Callable[[Read], None] | None,
+    ) -> None:
+        super().__init__(client, operation)
+        self._read = read
+        self._then = then
+        self._seen = client.seen.get(read.key, NOTHING_SEEN)
+
+    def set_result(self, result: Operation, /) -> None:
+        self._end(result)
+        if self._then is not None:
+            # Deferred, because the engine is in the middle of processing a frame.
+            self._client.cluster.later(0, partial(self._then, self._read))
+
+    def _end(self, result: Operation) -> None:
+        read, client, error = self._read, self._client, result.error
+        read.outcome = FAILED if error is not None else OK
+        client.cluster.trace("ended", client.number, read.outcome, result.value)
+        if error is not None:
+            return
+        client.answered = result
+        self._check_agreed(result)
+        read.context, read.shown = self._opened(result.seen), self._opened(result.shown)
+        read.has_overflowed = client.session.may_have_dropped(result.keyspace, result.key)
+        read.reset_us = client.lost_us.get(read.key, -1)
+        client.cluster.watch.require(read.key, partial(self._check_session, result.watermark))
+        read.value = result.value
+        read.values = frozenset((result.value, *self._sibling_values(result)))
+        if client.cluster.keyspace_of(read.key).resolve is not Resolve.SIBLINGS:
+            read.hidden = hidden_by(result)
+        if result.detail is not None and result.detail.HasField("explain"):
+            read.repaired = tuple(int(node[1:]) for node in result.detail.explain.repaired)
+        client.learn(read.key, read.context)
+        if not has_own_rules(read.key):
+            client.cluster.watch.ended(read)
+        elif is_conditional(read.key):
+            client.cluster.watch.conditional.on_plain_read(read)
+
+    def _sibling_values(self, result: Operation) -> Iterable[bytes | None]:
+        """Yield the value of each sibling that a read returned.
+
+        A value that the response omitted because of its size is looked up by its write id.
+        """
+        for each in () if result.detail is None else result.detail.siblings:
+            if each.left_out:
+                yield self._client.cluster.watch.writes_by_id[each.write_id].value
+            else:
+                yield None if each.tombstone else each.value
+
+    def _check_agreed(self, result: Operation) -> None:
+        """Assert that r replicas returned the same digest for a direct read."""
+        digests = self._client.digests.pop(result.id, {})
+        if not result.digest:
+            return
+        cluster, key = self._client.cluster, self._read.key
+        r = self._read.r or min(numbers.r for numbers in cluster.numbers_of(key))
+        alike = [node for node, digest in digests.items() if digest == result.digest]
+        if len(alike) < r:
+            claim = f"{alike} alone hold {result.value!r}, which is read with r={r}"
+            cluster.fail(key, claim, name="5-direct-is-agreed")
+
+    def _check_session(self, watermark: bytes, granted: Granted) -> Finding | None:
+        read = self._read
+        if (
+            self._goes_on(read.context, watermark)
+            or (Excuse.SESSION_OVERFLOW in granted and read.has_overflowed)
+            or (Excuse.SESSION_RESET in granted and read.reset_us >= read.began_us)
+        ):
+            return None
+        return Finding("5-session-goes-on", "a read is older than what its session has seen")
+
+    def _goes_on(self, context: Context, watermark: bytes) -> bool:
+        """Return whether a response covers what the session had seen when the read began."""
+        cluster, key = self._client.cluster, self._read.key
+        # The node has also verified the request's watermark, if only against its node clock.
+        shown = join(context, Context(dict(open_watermark(watermark))))
+        if covers_all(shown, self._seen):
+            return True
+        # A reaped dot is in no record, but it is in the node clock of every proven replica. A
+        # damaged replica has lost its node clock and must first catch up with the others.
+        partition = cluster.partition_of(key)
+        incarnations = [cluster.hosts[node].incarnation for node in cluster.owners(key)]
+        replicas = [incarnation.replica for incarnation in incarnations if incarnation is not None]
+        clocks = [each.node_clock for each in replicas if each.proofs.is_proven(partition)]
+        dots = [Dot(*entry) for entry in sorted(self._seen.vector.items())]
+        missing = [dot for dot in (*dots, *sorted(self._seen.dots)) if not covers(shown, dot)]
+        return all(each.has_seen(partition, dot) for each in clocks for dot in missing)
+
+
+def hidden_by(result: Operation) -> frozenset[Dot]:
+    """Return the dots of a read's siblings whose values differ from the returned value."""
+    siblings = () if result.detail is None else result.detail.siblings
+    values = {Dot(s.actor, s.counter): None if s.tombstone else s.value for s in siblings}
+    return frozenset(dot for dot, value in values.items() if value != result.value)
