@@ -12,9 +12,8 @@ from kvnode.core.batch import Family
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage import chunks
 from kvnode.storage.engine import open_read_only
-from tests.cluster.faults.test_hints import are_alone, keys_of, pending
-from tests.cluster.membership.test_members import grown
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.cluster_state import are_alone, keys_of, pending
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, grown, until
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.main import main
-from tests.cluster.manual.test_operations_manual import blocks
+from tests.support.examples import blocks
 from tests.support.processes.nodes import environment, wait_for_topology
 
 pytestmark = pytest.mark.slow

@@ -20,8 +20,7 @@ from kvnode.cli.main import main
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
 from kvproto import parts
-from tests.support.processes.nodes import free_base, without_progress
-from tests.unit.cli.test_main import environment
+from tests.support.processes.nodes import environment, free_base, without_progress
 
 pytestmark = pytest.mark.slow
 

@@ -21,6 +21,7 @@ from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
 from tests.support.clients.wire import Refusal, call
 from tests.support.measurements import report_measurements
+from tests.support.processes.cluster_state import wait_noticed
 from tests.support.scale import lasting, scaled, soak_bound
 from tests.support.workloads.trials import changes, most_in_a_minute, run_trial
 

@@ -22,6 +22,7 @@ from kvnode.core.versions.record import decode
 from kvnode.storage.engine import open_read_only
 from kvproto import kv_pb2
 from tests.support.clients.wire import Refusal, call
+from tests.support.processes.cluster_state import are_alone, keys_of, owners, pending
 from tests.support.processes.journaled import journal_of, program, trouble_of
 from tests.support.processes.nodes import Nodes, finished, output, until
 from tests.support.processes.powercut import cut_power

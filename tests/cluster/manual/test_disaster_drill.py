@@ -1,4 +1,4 @@
-"""The disaster drill of docs/operate/backup.md, and other restores into the cluster that it leaves."""
+"""The disaster drill of docs/operate/backup.md, and other restores into the same cluster."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import rounds_of
+from tests.support.processes.commands import run, start
 from tests.support.processes.nodes import finished, until, wait_for_topology
 from tests.support.workloads import typed_data
 

@@ -20,7 +20,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.examples import run_python
+from tests.support.examples import DOCS, blocks, run_python
 from tests.support.processes.nodes import NO_SUSPICION, environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow

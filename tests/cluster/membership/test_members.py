@@ -12,7 +12,16 @@ import pytest
 
 import kvclient
 from kvnode.cli import admin_rpc
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, finished, free_base, output, until
+from tests.support.processes.cluster_state import members
+from tests.support.processes.nodes import (
+    NO_SUSPICION,
+    Nodes,
+    finished,
+    free_base,
+    grown,
+    output,
+    until,
+)
 
 pytestmark = pytest.mark.slow
 

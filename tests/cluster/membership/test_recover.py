@@ -8,7 +8,7 @@ from shutil import rmtree
 import pytest
 
 import kvclient
-from tests.cluster.membership.test_members import members
+from tests.support.processes.cluster_state import members
 from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow

@@ -6,6 +6,7 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster
+from tests.support.processes.commands import run
 from tests.support.processes.nodes import wait_for_topology
 from tests.support.scale import scaled
 from tests.support.workloads import typed_data

@@ -16,9 +16,9 @@ import redis
 from kvclient import Right
 from kvclient.testing import Cluster
 from kvclient.testing.process import figure
-from tests.cluster.security.test_unauthenticated import MEMORY_BOUND, growth_of
 from tests.support.clients.callers import PASSWORD, Caller
 from tests.support.clients.resp import Error, RespClient, packed
+from tests.support.processes.growth import MEMORY_BOUND, growth_of
 from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from kvclient.testing import Cluster
-from tests.cluster.faults.test_cut_off import wait_noticed
 from tests.support.clients.resp import Error, RespClient
+from tests.support.processes.cluster_state import wait_noticed
 from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow

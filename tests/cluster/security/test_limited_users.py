@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient import Right
 from kvclient.testing import Cluster
-from tests.cluster.manual.test_disaster_drill import run
+from tests.support.processes.commands import run
 from tests.support.processes.nodes import wait_for_topology
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,6 @@ import ssl
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import grpc
 import pytest
@@ -25,6 +24,7 @@ from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requir
 from kvproto import kv_pb2
 from kvproto.tls import TLS
 from tests.support.certificates import Authority
+from tests.support.processes.commands import certs
 from tests.support.processes.nodes import until
 
 PATIENT_S = 20.0
@@ -35,10 +35,6 @@ def secured() -> Iterator[Cluster]:
     """Provide three nodes with TLS enabled."""
     with Cluster(3, links=False, is_secured=True) as cluster:
         yield cluster
-
-
-def certs(cluster: Cluster) -> Path:
-    return cluster.directory / "certs"
 
 
 def test_client_and_cli_need_only_the_certificate_directory(secured):

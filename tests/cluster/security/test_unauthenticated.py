@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count, cycle, islice
-from pathlib import Path
 
 import grpc
 import pytest
@@ -26,6 +25,8 @@ from kvproto import kv_pb2
 from kvproto.tls import TLS
 from tests.support.clients import raw_callers as raw
 from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
+from tests.support.processes.commands import certs
+from tests.support.processes.growth import MEMORY_BOUND, THREADS_BOUND, growth_of
 
 pytestmark = [
     pytest.mark.slow,
@@ -49,10 +50,6 @@ def cluster() -> Iterator[Cluster]:
         yield started
         assert "Traceback" not in started.log("n1")
     resource.setrlimit(resource.RLIMIT_NOFILE, limit)
-
-
-def certs(cluster: Cluster) -> Path:
-    return cluster.directory / "certs"
 
 
 def targets(cluster: Cluster) -> tuple[Target, Target]:

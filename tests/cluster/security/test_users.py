@@ -11,7 +11,6 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 
 import grpc
 import pytest
@@ -21,6 +20,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvproto import kv_pb2
 from kvproto.tls import TLS
+from tests.support.processes.commands import certs
 from tests.support.processes.nodes import PATIENT_CLIENT, until, wait_for_topology
 from tests.support.scale import scaled
 
@@ -46,10 +46,6 @@ def secured() -> Iterator[Cluster]:
         db.create_user("idle", password="i")
         wait_for_topology(db)
         yield cluster
-
-
-def certs(cluster: Cluster) -> Path:
-    return cluster.directory / "certs"
 
 
 def client(cluster: Cluster, user: str, password: str) -> kvclient.Client:

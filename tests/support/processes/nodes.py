@@ -47,7 +47,7 @@ PATIENT_CLIENT = kvclient.Bounds(
 """Bounds with which a client has one attempt of an operation in flight, and starts none in the last
 second. A refused write then does not become uncertain because the machine is busy.
 """
-_KVNODE = (sys.executable, "-m", "kvnode.cli.main")
+KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 _PROGRESS = re.compile(
     r"^(loaded|verified|saved|restored|imported|exported|counted) [\d,]+( of [\d,]+)? "
     r"(files|rows|keys)(, [\d.,]+ \w+)?\n",
@@ -225,7 +225,7 @@ class Nodes:
         assert found is not None, text
         return float(found[1])
 
-    def command(self, *words: str, program: Sequence[str] = _KVNODE) -> subprocess.Popen[str]:
+    def command(self, *words: str, program: Sequence[str] = KVNODE) -> subprocess.Popen[str]:
         """Start a command on this cluster, in a process of its own."""
         return subprocess.Popen(
             [*program, *words],
@@ -290,3 +290,12 @@ def output(process: subprocess.Popen[str], *, within_s: float) -> str:
     printed, _ = process.communicate(timeout=within_s)
     assert process.returncode == 0, printed
     return printed
+
+
+@contextmanager
+def grown(nodes: Nodes) -> Iterator[LocalCluster]:
+    """Yield the local cluster. On exit, stop all nodes, including those that commands added."""
+    try:
+        yield LocalCluster.open(nodes.local.directory)
+    finally:
+        LocalCluster.open(nodes.local.directory).stop()

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from kvclient.testing import Cluster
-from tests.support.nodes import KVNODE, environment, finished
+from tests.support.processes.nodes import KVNODE, environment, finished
 
 
 def certs(cluster: Cluster) -> Path:

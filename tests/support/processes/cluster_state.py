@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import kvclient
 from kvclient.testing import Cluster
 from kvnode.core.keys import encode_key, partition_of_key
-from tests.support.nodes import Nodes, until
+from tests.support.processes.nodes import Nodes, until
 
 
 def owners(db: kvclient.Client, key: bytes, keyspace: str = "default") -> list[str]:
