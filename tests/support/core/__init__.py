@@ -1,0 +1,1 @@
+"""The in-memory cluster, and the other helpers for testing kvnode.core."""
