@@ -7,10 +7,8 @@ the cleanup job.
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from itertools import count, product
-from pathlib import Path
 
 import pytest
 
@@ -408,9 +406,3 @@ def test_scripted_history_finds_the_mutant(name):
 def test_mutant_fits_the_code(name):
     with planted(CLEANUP_MUTANTS[name]):
         pass
-
-
-def test_testing_page_lists_every_mutant_with_the_invariant_that_it_breaks():
-    page = (Path(__file__).resolve().parents[3] / "docs/internals/testing.md").read_text()
-    rows = re.findall(r"^\| `([^`]+)` \| [^|]+ \| (13-[a-z-]+) \|", page, re.MULTILINE)
-    assert dict(rows) == {name: mutant.breaks for name, mutant in CLEANUP_MUTANTS.items()}

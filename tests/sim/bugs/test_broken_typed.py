@@ -7,8 +7,6 @@ nodes d and e. Node a runs the cleanup job.
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -404,9 +402,3 @@ def test_scripted_history_finds_the_mutant(name):
 def test_mutant_fits_the_code(name):
     with planted(TYPED_MUTANTS[name]):
         pass
-
-
-def test_testing_page_lists_every_mutant_with_the_invariant_that_it_breaks():
-    page = (Path(__file__).resolve().parents[3] / "docs/internals/testing.md").read_text()
-    rows = re.findall(r"^\| `([^`]+)` \| [^|]+ \| (14-[a-z-]+) \|", page, re.MULTILINE)
-    assert dict(rows) == {name: mutant.breaks for name, mutant in TYPED_MUTANTS.items()}

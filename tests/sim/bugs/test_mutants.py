@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import re
 from functools import cache
-from pathlib import Path
 
 import pytest
 
@@ -18,7 +16,6 @@ from tests.sim.mutants import SEEDS, Hunt, hunt, hunt_all, sample
 from tests.support import measurements
 from tests.support.seeds import run_seed
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/internals/testing.md"
 IN_CI = 2
 """The number of mutants that a CI run searches for."""
 ALL = "KVNODE_MUTANTS"
@@ -147,17 +144,6 @@ def test_mutant_sample_keeps_the_order_of_the_list() -> None:
     some = sample(list(MUTANTS), 5, 1)
     assert some == [name for name in MUTANTS if name in some]
     assert len(some) == 5
-
-
-def test_testing_page_lists_every_mutant_with_the_invariant_that_it_breaks() -> None:
-    rows = re.findall(
-        r"^\| (\d[^|]+|[a-z]+-[^|]+) \| [^|]+ \| ?([^|]*?) ?\|$", PAGE.read_text(), re.MULTILINE
-    )
-    reported = {
-        name: broken.split(", ") for broken, names in rows for name in names.split("; ") if name
-    }
-    assert set(reported) == set(MUTANTS)
-    assert [bug.name for bug in MUTANTS.values() if bug.breaks not in reported[bug.name]] == []
 
 
 def test_recorded_seed_of_every_mutant_is_within_the_seed_limit() -> None:

@@ -106,6 +106,11 @@ def test_unread_replies_close_the_connection_that_has_been_behind_for_longest() 
     on_a_node(test)
 
 
+@pytest.mark.threshold(
+    "kvnode.redis.execution.dispatch.WAVE_READS_MAX",
+    "kvnode.redis.server.connection.WAVE_BYTES",
+    "kvnode.redis.server.connection._FIRST_WAVE_COMMANDS",
+)
 def test_waves_shrink_while_their_replies_are_large_and_grow_again() -> None:
     async def test(site) -> None:
         redis, value = site.connect(), bytes(WAVE_BYTES // 16)
@@ -119,6 +124,7 @@ def test_waves_shrink_while_their_replies_are_large_and_grow_again() -> None:
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.procedures.driver._SMALL_VALUE_BYTES")
 def test_reads_fail_while_the_values_of_running_commands_fill_their_budget() -> None:
     async def test(site) -> None:
         redis, value = site.connect(), bytes(100_000)
@@ -133,6 +139,7 @@ def test_reads_fail_while_the_values_of_running_commands_fill_their_budget() -> 
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.procedures.steps.REQUESTS_PER_STEP")
 def test_values_that_a_long_mget_has_collected_count_as_large_values() -> None:
     async def test(site) -> None:
         redis, keys = site.connect(), ["a"] * 300
@@ -153,6 +160,7 @@ async def large_hash(redis) -> list[bytes]:
     return fields
 
 
+@pytest.mark.threshold("kvnode.redis.protocol.reply_memory.POSTPONE_BYTES", lowered=True)
 def test_pipeline_of_large_reads_is_answered_in_order_a_few_at_a_time(monkeypatch) -> None:
     monkeypatch.setattr(reply_memory, "POSTPONE_BYTES", 4 * MIB)
 
@@ -182,6 +190,7 @@ def test_large_reads_before_a_write_fail_beyond_client_bytes() -> None:
     on_a_node(test, client_bytes=8 * MIB)
 
 
+@pytest.mark.threshold("kvnode.redis.protocol.reply_memory.GRANTED_BYTES")
 def test_replies_of_all_connections_share_a_budget_that_spares_small_ones() -> None:
     async def test(site) -> None:
         fields = await large_hash(site.connect())
@@ -220,6 +229,7 @@ def test_command_counts_towards_the_budget_while_it_waits_or_is_blocked() -> Non
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.cluster.broker.NODE_WILDCARD_BYTES_MAX")
 def test_patterns_are_limited_by_their_wildcards_and_compiled_over_several_turns() -> None:
     async def test(site) -> None:
         redis, leaving, broker = site.connect(), site.connect(), site.redis.host.broker
@@ -237,6 +247,7 @@ def test_patterns_are_limited_by_their_wildcards_and_compiled_over_several_turns
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.commands.transactions._KEPT_REPLY_BYTES")
 def test_exec_runs_all_commands_but_drops_the_replies_beyond_client_bytes() -> None:
     async def test(site) -> None:
         redis, value = site.connect(), bytes(MIB - 100)
@@ -249,6 +260,7 @@ def test_exec_runs_all_commands_but_drops_the_replies_beyond_client_bytes() -> N
     on_a_node(test, client_bytes=4 * MIB)
 
 
+@pytest.mark.threshold("kvnode.redis.execution.dispatch.WAVE_COMMANDS_MAX")
 @pytest.mark.parametrize(
     "flood", [packed("PING") * 2_000, b"\r\n" * 50_000], ids=["commands", "empty lines"]
 )

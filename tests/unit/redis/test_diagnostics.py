@@ -19,6 +19,10 @@ def fresh_estimates(monkeypatch):
     monkeypatch.setattr(server, "_KEYSPACE_WAIT_S", 60)
 
 
+@pytest.mark.threshold(
+    "kvnode.redis.commands.key_estimates.SAMPLE_KEYS",
+    "kvnode.redis.commands.key_estimates.TTL_SAMPLE_KEYS",
+)
 def test_info_counts_few_keys_exactly_and_estimates_many():
     async def test(site):
         redis = site.connect()
@@ -45,6 +49,7 @@ def test_lookups_count_as_hits_and_misses():
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.commands.diagnostics.SAMPLES_MAX")
 @pytest.mark.parametrize(
     "write",
     ["APPEND k {}", "HSET k {0:.2} {0}", "SADD k {}", "ZADD k 1 {}", "RPUSH k {}", "XADD k * f {}"],
@@ -62,6 +67,9 @@ def test_memory_usage_is_near_the_size_of_the_values(write):
     on_a_node(test)
 
 
+@pytest.mark.threshold(
+    "kvnode.redis.monitoring.slow_log.ENTRIES_MAX", "kvnode.redis.monitoring.slow_log._KEY_BYTES"
+)
 def test_the_slow_log_keeps_the_latest_slow_commands_without_their_values(monkeypatch):
     async def test(site):
         redis = site.connect()

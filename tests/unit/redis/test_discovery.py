@@ -223,6 +223,7 @@ def test_readonly_readwrite_and_asking_do_not_affect_writes():
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.cluster.discovery.SWITCH_POLLS")
 def test_a_lost_member_is_announced_once_and_a_brief_loss_is_not():
     async def test(site):
         redis, host = linked(site), site.redis.host

@@ -19,6 +19,7 @@ async def stored(site, key):
     return (await site.execute(Read("", key))).value
 
 
+@pytest.mark.threshold("kvnode.redis.values.stored._WINDOW")
 def test_a_value_above_the_limit_is_stored_as_kvnode_load_stores_it():
     async def test(site):
         redis = site.connect()

@@ -31,6 +31,10 @@ async def start(site, *commands):
     return task
 
 
+@pytest.mark.threshold(
+    "kvnode.core.latches.requester.PART_LATCHES_MAX",
+    "kvnode.redis.execution.latch_modes.LATCHED_MEMBERS_MAX",
+)
 @pytest.mark.parametrize(
     ("running", "commands", "waits"),
     [

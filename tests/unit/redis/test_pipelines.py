@@ -50,6 +50,7 @@ def test_commands_that_depend_on_their_neighbours_share_batches_with_those_of_ot
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.execution.dispatch.WAVE_STAGES_MAX")
 def test_long_chain_of_commands_on_one_key_keeps_its_order() -> None:
     async def test(site) -> None:
         numbers = range(2 * WAVE_STAGES_MAX)

@@ -230,6 +230,11 @@ def test_only_the_node_publishes_on_sentinel_channels_and_any_user_receives():
     on_a_node(test)
 
 
+@pytest.mark.threshold(
+    "kvnode.redis.cluster.broker.CHANNEL_BYTES_MAX",
+    "kvnode.redis.cluster.broker.MESSAGE_BYTES_MAX",
+    "kvnode.redis.cluster.broker.PATTERN_BYTES_MAX",
+)
 @pytest.mark.parametrize(
     ("words", "limit"),
     [
@@ -249,6 +254,12 @@ def test_sizes_are_limited(words, limit):
     on_a_node(test)
 
 
+@pytest.mark.threshold(
+    "kvnode.redis.cluster.broker.CONNECTION_SUBSCRIPTIONS_MAX",
+    "kvnode.redis.cluster.broker.NODE_PATTERNS_MAX",
+    "kvnode.redis.cluster.broker.NODE_SUBSCRIPTIONS_MAX",
+    lowered=True,
+)
 @pytest.mark.parametrize(
     "limit", ["CONNECTION_SUBSCRIPTIONS_MAX", "NODE_SUBSCRIPTIONS_MAX", "NODE_PATTERNS_MAX"]
 )

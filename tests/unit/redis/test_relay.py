@@ -42,6 +42,7 @@ class FakePeer:
             self.channels += [each.channel for each in decode_publications(frame)]
 
 
+@pytest.mark.threshold("kvnode.redis.cluster.relay.CROWDED_BYTES")
 @pytest.mark.parametrize("connections", [1, TOO_MANY])
 def test_publishers_wait_for_a_slow_peer_and_lose_nothing(connections):
     async def test(site):
@@ -69,6 +70,7 @@ def test_flooding_publisher_does_not_starve_another():
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.runtime.peers.publications.QUEUE_BYTES_MAX")
 def test_publishers_do_not_wait_for_a_stalled_peer_whose_queue_stays_bounded():
     async def test(site):
         peer, publisher, relay = FakePeer(site), site.connect(), site.redis.host.relay
@@ -94,6 +96,7 @@ def test_waiting_publisher_continues_when_the_link_is_lost():
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.cluster.relay.DELIVERIES_PER_PASS")
 def test_long_pipeline_of_publishes_lets_the_event_loop_run():
     async def test(site):
         publisher, count = site.connect(), 2 * DELIVERIES_PER_PASS

@@ -118,6 +118,7 @@ def test_a_locked_script_that_has_written_cannot_be_killed_and_ends_as_uncertain
     on_a_node(test, **PATIENT)
 
 
+@pytest.mark.threshold("Limits.script_bytes", lowered=True)
 def test_memory_and_depth_are_limited():
     greedy = (
         "return string.rep('x', 2^30)",

@@ -3,6 +3,8 @@
 import asyncio
 import hashlib
 
+import pytest
+
 from kvnode.redis.commands import scripts
 from kvnode.redis.lua import cache
 from tests.support.clients.resp import Error
@@ -85,6 +87,7 @@ def test_errors_have_the_texts_of_redis():
     on_a_node(test, **PATIENT)
 
 
+@pytest.mark.threshold("kvnode.redis.lua.cache.CACHE_BYTES", lowered=True)
 def test_the_cache_keeps_the_recently_used_scripts_that_compile(monkeypatch):
     monkeypatch.setattr(cache, "CACHE_BYTES", 1_200)
 

@@ -14,6 +14,9 @@ def sizes(members):
     return [len(group) for group in groups_of(members, lambda member: (member,))]
 
 
+@pytest.mark.threshold(
+    "kvclient._calls.members.GROUP_BYTES", "kvclient._calls.members.GROUP_MEMBERS"
+)
 def test_a_group_ends_at_its_number_of_members_or_at_its_size():
     assert sizes([b"m"] * GROUP_MEMBERS) == [GROUP_MEMBERS]
     assert sizes([b"m"] * (GROUP_MEMBERS + 1)) == [GROUP_MEMBERS, 1]
@@ -36,6 +39,7 @@ def test_slices_select_the_same_items_as_in_python():
         assert [each for each in items if first <= each <= last] == items[start:stop]
 
 
+@pytest.mark.threshold("kvclient._calls.members.PAGE_MEMBERS", lowered=True)
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_member_that_keeps_its_score_is_returned_once_whatever_else_changes(
     reverse, rng, monkeypatch

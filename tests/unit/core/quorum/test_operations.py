@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     ErrorCode,
@@ -92,6 +94,7 @@ def test_consecutive_ids_never_wrap_within_a_batch() -> None:
     assert [ops.take_id(3), ops.take_id()] == [1, 4]
 
 
+@pytest.mark.threshold("kvnode.core.quorum.operations._ROUTES_MAX", lowered=True)
 def test_route_cache_is_bounded_and_follows_the_topology(monkeypatch) -> None:
     monkeypatch.setattr("kvnode.core.quorum.operations._ROUTES_MAX", 2)
     ops = operations()

@@ -2,6 +2,8 @@
 
 import dataclasses
 
+import pytest
+
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
@@ -131,6 +133,7 @@ def test_a_key_that_has_only_a_stale_entry_leaves_no_record():
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.typed.zsets.bounds.REMOVALS_PER_NARROWING")
 def test_readers_begin_behind_the_removed_members(monkeypatch):
     async def test(site):
         redis = site.connect()

@@ -59,6 +59,9 @@ def test_a_score_is_printed_as_redis_7_2_prints_it(text):
     assert float_text(float(text)) == text.encode()
 
 
+@pytest.mark.threshold(
+    "kvnode.redis.typed.zsets.layout.LABEL_BYTES", "kvnode.redis.typed.zsets.reads.CHECKED_ENTRIES"
+)
 def test_ranks_and_ranges_are_right_among_members_with_a_long_common_prefix(rng):
     async def test(site):
         redis, members = site.connect(), mixed_members(rng, 3 * CHECKED_ENTRIES)
@@ -123,6 +126,7 @@ def test_conditions_decide_which_scores_change():
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.typed.zsets.pops.POPS_AT_ONCE")
 def test_concurrent_increments_add_up_and_concurrent_pops_share_no_member():
     async def test(site):
         clients = [site.connect() for _ in range(4)]
@@ -170,6 +174,7 @@ def test_a_member_that_is_too_large_is_refused_before_any_write():
     on_a_node(test)
 
 
+@pytest.mark.threshold("kvnode.redis.execution.dispatch.WAVE_ARGUMENTS_PER_KEY")
 def test_a_pipeline_of_large_adds_is_divided_so_that_it_cannot_overload_the_node():
     async def test(site):
         session = node_session(site.redis.host, "default")

@@ -38,6 +38,7 @@ async def next_batch(rig: Rig) -> list[Publication]:
     return decode_publications(sent)
 
 
+@pytest.mark.threshold("kvnode.runtime.peers.publications.BATCH_BYTES")
 def test_next_batch_waits_for_the_confirmation_and_replication_does_not():
     async def test():
         async with current_rig() as rig:

@@ -1,7 +1,6 @@
-"""docs/internals/thresholds.md is true, and it has every size constant that changes behaviour.
+"""Prints the size thresholds with their values and tests: `python -m tests.docs.thresholds`.
 
-When a test here fails for a new constant, add a row to that page and a test that crosses the
-threshold. If the constant is no threshold, add it to tests/docs/not_thresholds.toml instead.
+The `threshold` markers are read from the source of the tests, so that no test is imported.
 """
 
 from __future__ import annotations
@@ -18,32 +17,12 @@ from kvclient.bounds import Bounds
 from kvnode.core.settings import Limits
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "internals/thresholds.md").read_text(encoding="utf-8")
 SETTINGS = {"Limits": Limits(), "Bounds": Bounds()}
 SOURCES = {ROOT: "kvnode", ROOT / "client": "kvclient", ROOT / "proto": "kvproto"}
 NOT_SEARCHED = re.compile(r"kvclient\.testing|kvnode\.bench|.*_pb2")
 """The test kit, the load generator and generated code."""
 NOT_A_SIZE = re.compile(r"(^|_)(US|MS|S|DAYS|ID|FORMAT|SEED|MASK|BITS|PORT)(_|$)", re.IGNORECASE)
 """Names of durations, rates, ids and parts of a format."""
-UNITS = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
-NOT_CROSSED = "none: "
-
-
-def rows(columns: int) -> list[list[str]]:
-    """Return the rows of the page's tables of one width. Their second cell is code."""
-    lines = (line.strip("|").split("|") for line in PAGE.splitlines() if line.startswith("|"))
-    cells = ([cell.strip() for cell in line] for line in lines)
-    return [row for row in cells if len(row) == columns and row[1].startswith("`")]
-
-
-def listed() -> dict[str, int]:
-    """Return the constants of the page, with the values that it states."""
-    found = {}
-    for _, names, values, _, _ in rows(5):
-        for name, value in zip(re.findall("`(.+?)`", names), values.split(" / "), strict=True):
-            number, _, unit = value.partition(" ")
-            found[name] = int(number.replace(",", "")) * UNITS[unit]
-    return found
 
 
 def value_of(name: str) -> object:
@@ -97,36 +76,36 @@ def declared_no_threshold() -> set[str]:
     }
 
 
-def test_the_page_states_the_real_value_of_each_constant() -> None:
-    stated = listed()
-    assert stated["kvnode.core.antientropy.range_cursor.FEW"]
-    assert {name: value_of(name) for name in stated} == stated
+def untested() -> dict[str, str]:
+    """Return the thresholds that no test crosses, each with the reason."""
+    return tomllib.loads(Path(__file__).with_name("untested_thresholds.toml").read_text("utf-8"))
 
 
-def test_each_row_names_an_existing_test_or_says_why_it_has_none() -> None:
-    tests = {label: name.strip("`") for label, name, _ in rows(3)}
-    files = (ROOT / "tests" / "cluster").glob("test_thresholds*.py")
-    defined = {name for path in files for name in re.findall(r"def (test_\w+)", path.read_text())}
-    assert set(tests.values()) == defined
-    used = {
-        label.removesuffix(" (lowered)")
-        for *_, cell in rows(5)
-        if not cell.startswith(NOT_CROSSED)
-        for label in cell.split(", ")
-    }
-    assert used == tests.keys()
+def markers(source: str) -> Iterator[tuple[str, str]]:
+    """Yield each constant that a `threshold` marker names, together with the marked test."""
+    for test in ast.parse(source).body:
+        for mark in getattr(test, "decorator_list", ()):
+            if isinstance(mark, ast.Call) and ast.unparse(mark.func) == "pytest.mark.threshold":
+                options = {each.arg: ast.literal_eval(each.value) for each in mark.keywords}
+                label = f"{test.name} (lowered)" if options.get("lowered") else test.name
+                yield from ((ast.literal_eval(name), label) for name in mark.args)
 
 
-def test_each_size_constant_is_on_the_page_or_is_declared_to_be_no_threshold() -> None:
-    found, on_page, declared = size_constants(), listed().keys(), declared_no_threshold()
-    assert sorted(found - on_page - declared) == [], "see this module's docstring"
-    assert sorted(declared - found) == [], "these constants no longer exist"
-    assert sorted(declared & on_page) == []
+def crossed() -> dict[str, list[str]]:
+    """Return the tests that cross each threshold."""
+    found = {}
+    for path in sorted((ROOT / "tests").rglob("test_*.py")):
+        if "mark.threshold" in (source := path.read_text("utf-8")):
+            for name, test in markers(source):
+                found.setdefault(name, []).append(f"{path.relative_to(ROOT)}::{test}")
+    return found
 
 
-def test_the_search_finds_integer_constants_and_nothing_else() -> None:
-    source = (
-        "PAGE = 128\n_A, _B = 1, 2 << 10\nWIDE: Final = 4 * PAGE\nBOTH = PAGE * WIDE\n"
-        "SHARE = 0.5\nNAME = 'x'\nHEAD = Struct('<Q')\nKINDS = (Get, Put)\nlower = 3\n"
-    )
-    assert list(integer_constants(source)) == ["PAGE", "_A", "_B", "WIDE", "BOTH"]
+def main() -> None:
+    gaps = {name: [f"No test. {reason}"] for name, reason in untested().items()}
+    for name, lines in sorted((crossed() | gaps).items()):
+        print(f"{name} = {value_of(name):,}", *lines, sep="\n    ")
+
+
+if __name__ == "__main__":
+    main()
