@@ -2,5 +2,5 @@
 
 A latch is a short lock in the memory of a majority of a key's replicas. `table` is a replica's
 side, `quorums` chooses the replicas, and `requester` is the side of the node that runs the command.
-See docs/internals/latches.md.
+See docs/internals/redis.md.
 """

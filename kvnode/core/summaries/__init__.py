@@ -1,1 +1,1 @@
-"""In-memory summaries of large typed keys. See docs/internals/data-types-summaries.md."""
+"""In-memory summaries of large typed keys. See docs/internals/data-types.md."""

@@ -2,7 +2,7 @@
 
 An ordinary key is changed by compare-and-set, which Paxos decides. Paxos cannot decide a counter,
 or siblings that a keyspace preserves, and answers UNSUITABLE. The command then takes the key's
-lease, reads again, and makes a plain write. See docs/internals/redis-strings.md.
+lease, reads again, and makes a plain write. See docs/internals/redis.md.
 
 Invariants:
 - A command's change is applied at most once, and to the value from which it was computed.

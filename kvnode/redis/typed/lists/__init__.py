@@ -1,1 +1,1 @@
-"""Lists, which run at their key's home. See docs/internals/data-types-lists.md."""
+"""Lists, which run at their key's home. See docs/internals/data-types.md."""
