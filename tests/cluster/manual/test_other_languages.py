@@ -1,5 +1,4 @@
-"""What docs/use/other-languages.md promises to gRPC clients: reflection, Go packages, size limits.
-"""
+"""What docs/use/other-languages.md promises to gRPC clients: reflection, Go packages, size limits."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from bench import cluster
 from bench.target import Wanted
 from kvnode.cli.cluster import local
 from kvnode.core.ring.topology import Durability
-from tests.unit.cli.fakes import FAKE
+from tests.support.fakes.admin_service import FAKE
 
 
 def test_cluster_is_configured_with_the_requested_durability() -> None:

@@ -14,8 +14,8 @@ from kvnode.cli.cluster import local
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.main import main
 from kvnode.runtime.settings.config import default_config
+from tests.support.fakes.admin_service import FAKE
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.fakes import FAKE
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from contextlib import ExitStack
 
 from kvnode.cli import admin_rpc
 from kvproto import kv_pb2
+from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.fakes import FakeNode
 
 
 def test_live_nodes_respond_despite_dead_and_unresponsive_ones() -> None:

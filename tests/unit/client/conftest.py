@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import kvclient
-from tests.unit.client.fakes import Bench, FakeCluster
+from tests.support.fakes.cluster import Bench, FakeCluster
 
 
 @pytest.fixture

@@ -20,12 +20,12 @@ from kvclient._transport import loop_thread
 from kvclient._transport.loop_thread import LoopThread
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-from tests.support.scale import soak_bound
-from tests.unit.client.fakes import (
+from tests.support.fakes.cluster import (
     FakeCluster,
     Hold,
     Refuse,
 )
+from tests.support.scale import soak_bound
 
 ROOT = Path(__file__).parents[3]
 

@@ -13,7 +13,7 @@ from kvclient._calls import large_values
 from kvproto import kv_pb2 as pb
 from kvproto import parts
 from kvproto.parts import MARK, Manifest
-from tests.unit.client.fakes import FakeCluster, Row
+from tests.support.fakes.cluster import FakeCluster, Row
 
 VALUE = bytes(range(256)) * 3 + MARK
 PART = 50

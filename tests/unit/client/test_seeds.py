@@ -10,11 +10,11 @@ import pytest
 
 import kvclient
 from kvclient._transport import loop_thread, unary
-from tests.support.processes.nodes import free_base
-from tests.unit.client.fakes import (
+from tests.support.fakes.cluster import (
     EPOCH_HLC,
     FakeCluster,
 )
+from tests.support.processes.nodes import free_base
 
 
 def test_a_seed_that_another_cluster_has_taken_hides_no_other(cluster: FakeCluster) -> None:

@@ -11,7 +11,7 @@ from kvclient.testing.drive import drive, read_all
 from kvclient.testing.history import Op, Recorder
 from kvclient.testing.workloads import Load, Tally
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import FakeCluster, Refuse, Row
+from tests.support.fakes.cluster import FakeCluster, Refuse, Row
 
 
 class Watching(Recorder):

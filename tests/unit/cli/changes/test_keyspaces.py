@@ -15,9 +15,9 @@ from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
+from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
 from tests.unit.cli.conftest import Run
-from tests.unit.cli.fakes import FakeNode
 
 
 class KeyspaceCluster:

@@ -16,7 +16,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
-from tests.unit.cli.changes.fakes import RebalancingCluster
+from tests.support.fakes.rebalancing import RebalancingCluster
 from tests.unit.cli.conftest import Run
 
 

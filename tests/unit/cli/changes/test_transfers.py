@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvnode.cli.changes import transfers
 from kvproto import kv_pb2 as pb
-from tests.unit.cli.changes.fakes import RebalancingCluster
+from tests.support.fakes.rebalancing import RebalancingCluster
 from tests.unit.cli.conftest import Run
 
 

@@ -10,9 +10,9 @@ from kvnode.core.ring.changes import CreateKeyspace, changed
 from kvnode.core.ring.topology import Topology
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
+from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
 from tests.unit.cli.conftest import Run
-from tests.unit.cli.fakes import FakeNode
 
 LIMITS = """# A night's import needs them.
 [limits]  # since spring

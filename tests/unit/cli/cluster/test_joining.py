@@ -15,8 +15,8 @@ from kvnode.cli.errors import CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
 from tests.support.certificates import Authority
+from tests.support.fakes.admin_service import FakeNode, Refusal
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.fakes import FakeNode, Refusal
 
 
 @pytest.fixture

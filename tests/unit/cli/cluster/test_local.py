@@ -14,8 +14,8 @@ import pytest
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import ClusterError
 from kvnode.runtime.settings.config import default_config
+from tests.support.fakes.admin_service import FAKE
 from tests.support.processes.nodes import until
-from tests.unit.cli.fakes import FAKE
 
 
 def ready(cluster: LocalCluster, *ids: str) -> dict[str, str]:

@@ -12,9 +12,9 @@ from kvnode.cli.cluster import status as show
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.lifecycle.cluster_key import load
 from kvproto import kv_pb2
+from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base, until
 from tests.unit.cli.conftest import Run
-from tests.unit.cli.fakes import FakeNode
 
 STAMP = 1_700_000_000_000 << 16
 

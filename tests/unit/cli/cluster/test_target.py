@@ -16,8 +16,8 @@ from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError
 from kvnode.lifecycle.cluster_key import load
 from kvproto import kv_pb2
+from tests.support.fakes.admin_service import FakeNode, Refusal
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.fakes import FakeNode, Refusal
 
 
 def arguments(*words: str | Path) -> Arguments:

@@ -20,9 +20,9 @@ from kvnode.cli.cluster import up as program
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.process import Process
 from kvnode.runtime.settings.config import default_config, render
+from tests.support.fakes.admin_service import FAKE
 from tests.support.stores import wait_until
 from tests.unit.cli.conftest import OnTerminal, Run
-from tests.unit.cli.fakes import FAKE
 
 pytestmark = pytest.mark.usefixtures("fake_serve")
 

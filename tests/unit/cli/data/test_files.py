@@ -15,7 +15,7 @@ from kvnode.cli.data.files import GIVE_UP_AFTER, FileProcessor, Loader, Tally, V
 from kvnode.cli.data.walk import walk
 from kvnode.cli.progress import Lines
 from kvproto import parts
-from tests.unit.cli.memory_store import Memory
+from tests.support.fakes.async_keyspace import Memory
 
 BIG = parts.PART_BYTES * 2 + 100
 

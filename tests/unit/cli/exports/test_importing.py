@@ -22,7 +22,7 @@ from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.progress import Lines
 from kvproto import parts
-from tests.unit.cli.memory_store import Memory
+from tests.support.fakes.async_keyspace import Memory
 
 
 def stored(store: Memory, rows: Iterable[Row], timeout_s: float = 600) -> ImportTally:

@@ -12,7 +12,7 @@ import kvclient
 from kvclient._transport import topology_change
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded, Unanswered
-from tests.unit.client.fakes import Break, FakeCluster, Hold, Refuse
+from tests.support.fakes.cluster import Break, FakeCluster, Hold, Refuse
 
 NO_MAJORITY = grpc.StatusCode.UNAVAILABLE, "1 of 3 members reached, 2 are needed"
 

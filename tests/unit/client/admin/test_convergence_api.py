@@ -12,7 +12,7 @@ import kvclient
 from kvclient._transport.cluster_connection import ClusterConnection as Known
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import FakeCluster, FakeNode
+from tests.support.fakes.cluster import FakeCluster, FakeNode
 
 QUICK = Bounds(converge_first_ms=1.0, converge_most_ms=4.0)
 

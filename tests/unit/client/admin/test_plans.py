@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import FakeCluster
+from tests.support.fakes.cluster import FakeCluster
 
 
 def test_plan_returns_the_estimates_and_changes_nothing(

@@ -15,7 +15,7 @@ import kvclient
 from kvclient._transport.connector import connect
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import FakeCluster, Hold, Refuse, context_of
+from tests.support.fakes.cluster import FakeCluster, Hold, Refuse, context_of
 
 Body = Callable[[kvclient.AsyncClient], Awaitable[None]]
 

@@ -12,7 +12,7 @@ import kvclient
 from kvclient import DecodeError, Uncertain
 from kvclient._api import async_claims, claims
 from kvclient._calls import claim_cursors
-from tests.unit.client.registers import LOSE_REQUEST, LOSE_RESPONSE, AsyncRegisters, Registers
+from tests.support.fakes.registers import LOSE_REQUEST, LOSE_RESPONSE, AsyncRegisters, Registers
 
 
 def numbered(count):

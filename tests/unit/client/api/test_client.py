@@ -14,7 +14,7 @@ import kvclient
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 from kvproto.token import partition_of, token
-from tests.unit.client.fakes import (
+from tests.support.fakes.cluster import (
     Break,
     FakeCluster,
     Hold,

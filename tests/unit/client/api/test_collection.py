@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import FakeCluster, Refuse, Row
+from tests.support.fakes.cluster import FakeCluster, Refuse, Row
 
 
 def test_a_collection_is_used_like_a_keyspace(db: kvclient.Client, cluster: FakeCluster) -> None:

@@ -14,7 +14,7 @@ from kvproto.conditional import NUMBER_MAX, decode_request, encode_request
 from kvproto.expiry import NEVER
 from kvproto.parts import MARK, whole
 from kvproto.reserved import MANIFEST_MARK
-from tests.unit.client.registers import (
+from tests.support.fakes.registers import (
     FORGET,
     LOSE_REQUEST,
     LOSE_RESPONSE,

@@ -16,7 +16,7 @@ import kvclient
 from kvclient import InvalidRequest, LockLost, LockTimeout, Unavailable, Uncertain
 from kvclient._api import async_lease, lease
 from kvclient._calls.lock_state import WAITERS_MAX, LockState
-from tests.unit.client.registers import (
+from tests.support.fakes.registers import (
     FORGET,
     LOSE_REQUEST,
     LOSE_RESPONSE,

@@ -8,7 +8,7 @@ from kvclient._base import forks
 from kvclient._base.forks import ForkAware, survive
 from kvclient._sessions.session import Session
 from kvclient._sessions.write_ids import WriteIds
-from tests.unit.client.fakes import context_of
+from tests.support.fakes.cluster import context_of
 
 
 class Witness(ForkAware):

@@ -23,7 +23,7 @@ from kvclient._routing.operation import Operation
 from kvclient.bounds import MIB, Bounds
 from kvclient.errors import Overloaded, PartialFailure, Timeout, Unavailable
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import FakeWaiter
+from tests.support.fakes.cluster import FakeWaiter
 
 
 class BatchHarness:

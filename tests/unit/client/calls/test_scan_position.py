@@ -13,7 +13,7 @@ import kvclient
 from kvclient._calls.scan_position import ScanPosition
 from kvproto import kv_pb2 as pb
 from kvproto.token import token
-from tests.unit.client.fakes import FakeCluster
+from tests.support.fakes.cluster import FakeCluster
 
 NAMES = [b"%03d" % number for number in range(10)]
 ROOM = b"room"

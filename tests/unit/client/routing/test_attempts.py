@@ -10,7 +10,7 @@ from kvclient._routing.operation import ConnectionState, NodeConnection, Operati
 from kvclient._routing.retry import Code, Refusal
 from kvclient.bounds import Bounds
 from kvclient.errors import Overloaded, Reply, Uncertain
-from tests.unit.client.fakes import Bench
+from tests.support.fakes.cluster import Bench
 
 USUAL_S = 0.01
 LATE_S = 0.025

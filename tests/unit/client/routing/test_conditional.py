@@ -17,7 +17,7 @@ from kvproto.conditional import (
     decode_request,
     encode_result,
 )
-from tests.unit.client.fakes import EPOCH_HLC, Bench, context_of
+from tests.support.fakes.cluster import EPOCH_HLC, Bench, context_of
 
 PUT = ConditionalRequest(Action.PUT, Condition.ABSENT, b"v")
 ADD = ConditionalRequest(Action.ADD, amount=1)

@@ -14,7 +14,7 @@ from kvclient._routing.retry import Code, Refusal
 from kvclient._transport import codec
 from kvclient.errors import Timeout
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import Bench, FakeWaiter
+from tests.support.fakes.cluster import Bench, FakeWaiter
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from kvclient._sessions.session import Session
 from kvclient._sessions.write_ids import CLIENT_BYTES
 from kvclient.bounds import Bounds
 from kvclient.errors import Overloaded, Timeout, Unavailable, Uncertain
-from tests.unit.client.fakes import EPOCH_HLC, Bench, FakeWaiter, context_of
+from tests.support.fakes.cluster import EPOCH_HLC, Bench, FakeWaiter, context_of
 
 
 def state(connection: NodeConnection) -> ConnectionState:

@@ -9,7 +9,7 @@ from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient.errors import Unavailable, Uncertain
 from kvproto.counter_writers import WRITER_ID
-from tests.unit.client.fakes import Bench
+from tests.support.fakes.cluster import Bench
 
 
 def add(bench: Bench, by: int, key: bytes = b"k", timeout_s: float = 5.0) -> Operation:

@@ -14,7 +14,7 @@ from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS
 from kvclient.errors import Reply, Timeout
 from kvproto import kv_pb2 as pb
-from tests.unit.client.fakes import FakeWaiter, context_of
+from tests.support.fakes.cluster import FakeWaiter, context_of
 
 OWNERS = ("n1", "n2", "n3")
 SEEN, LEFT = context_of((7, 5)), context_of((7, 3))

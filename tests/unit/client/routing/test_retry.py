@@ -11,7 +11,7 @@ from kvclient._routing import kinds
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient._routing.retry import Code, Refusal, backoff_s, error_at_deadline, error_now
 from kvclient.bounds import Bounds
-from tests.unit.client.fakes import Bench
+from tests.support.fakes.cluster import Bench
 
 
 def put() -> Operation:

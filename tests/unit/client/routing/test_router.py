@@ -14,7 +14,7 @@ from kvclient._routing.retry import Code, Refusal
 from kvclient._routing.router import KeyspaceSettings, Router, Topology, parse_seeds
 from kvclient.bounds import Bounds
 from kvclient.errors import InvalidRequest
-from tests.unit.client.fakes import Bench
+from tests.support.fakes.cluster import Bench
 
 
 def test_first_ready_owner_is_chosen(bench: Bench) -> None:

@@ -14,7 +14,7 @@ import kvclient
 from kvclient._transport import codec
 from kvproto import kv_pb2 as pb
 from kvproto.stream import ClientEnd
-from tests.unit.client.fakes import FakeCluster, FakeNode, Hold, Row
+from tests.support.fakes.cluster import FakeCluster, FakeNode, Hold, Row
 
 LARGE = bytes(100_000)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 
 from kvproto import kv_pb2 as pb
-from tests.unit.cli.fakes import FakeNode, Refusal
+from tests.support.fakes.admin_service import FakeNode, Refusal
 
 
 class RebalancingCluster:

@@ -12,7 +12,7 @@ import grpc
 
 from kvproto import kv_pb2
 
-FAKE = (sys.executable, str(Path(__file__).with_name("fake_node.py")))
+FAKE = (sys.executable, str(Path(__file__).with_name("node_process.py")))
 
 
 class _Message(Protocol):

@@ -1,0 +1,1 @@
+"""Fakes of the project's interfaces, one for each interface."""

@@ -1,0 +1,1 @@
+"""Helpers that start real node processes and inject faults into them."""

@@ -1,0 +1,1 @@
+"""Workloads that tests run against real clusters."""
