@@ -51,7 +51,7 @@ from tests.sim.world import cluster as simulator
 from tests.support.core.peer_frames import check_sendable
 from tests.support.processes.nodes import NO_SUSPICION
 from tests.unit.core.builders import KEY
-from tests.unit.lifecycle.test_server import Cluster
+from tests.unit.lifecycle.builders import Cluster
 
 FIRST_ID, LAST_ID = 1 << 30, (1 << 30) + (1 << 20)
 """The ids of the tests' messages. The nodes' own messages use none of them."""

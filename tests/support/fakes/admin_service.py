@@ -1,4 +1,4 @@
-"""Fake nodes for CLI tests."""
+"""A fake of a node's Cluster service, and the command line of the fake node process."""
 
 from __future__ import annotations
 

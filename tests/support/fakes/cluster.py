@@ -1,9 +1,8 @@
 """Fakes for the client's tests: nodes that speak kv.proto as a script says, and parts without I/O.
 
-What it decides: what a node answers in a test. A `FakeCluster` runs its nodes in one event loop of
-its own thread, over one shared table, so that any node answers for any key.
-Laws: nothing here sleeps; a test waits with `wait_for` on what a node has received.
-Its tests are those of the client. Left out: quorums; real nodes are tested in tests/cluster.
+A `FakeCluster` runs its nodes in an event loop on its own thread. They share one table, so any node
+answers for any key, and there are no quorums. Nothing here sleeps: a test calls `wait_for` to wait
+until a node has received a request.
 """
 
 from __future__ import annotations

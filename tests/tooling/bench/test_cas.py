@@ -9,7 +9,7 @@ from bench.__main__ import main
 from bench.peers.adapter import Versioned
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
-from tests.tooling.bench.test_page import MACHINE
+from tests.tooling.bench.results import MACHINE
 
 
 class Memory:

@@ -11,16 +11,13 @@ from dataclasses import replace
 import pytest
 
 from bench import failover
-from bench.failover import Loss, Plan
 from bench.target import BenchError, Target
-from kvnode.bench.results import Window
 from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.tooling.bench.builders import some_figures
+from tests.tooling.bench.results import PLAN, a_loss
 
 pytestmark = pytest.mark.slow
-
-PLAN = Plan(rate=100.0, seconds=30.0, kill_after_s=0.01, in_flight=64, keys=50, seed=1)
 
 
 class WaitsForTheEnd:
@@ -58,15 +55,6 @@ def test_failover_run_in_which_no_node_was_killed_is_an_error() -> None:
             failover.lose_one(plan, target, WaitsForTheEnd(gone), 0)
         with pytest.raises(BenchError, match="no node of x was killed"):
             failover.lose_one(replace(PLAN, kill_after_s=600), target, WaitsForTheEnd(gone), 0)
-
-
-def a_loss() -> Loss:
-    figures = some_figures(PLAN.job(), faults={"Timeout": 3})
-    windows = [Window(5, 0, 2_000_000), Window(), Window(0, 3, 1_234_000_000)]
-    tally = replace(figures.tally, windows=windows)
-    return Loss(
-        system="x", round=0, plan=PLAN, figures=replace(figures, tally=tally), notes=("one",)
-    )
 
 
 def test_failover_reports_failures_seconds_with_errors_and_worst_latency() -> None:

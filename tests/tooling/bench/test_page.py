@@ -17,19 +17,7 @@ from bench.growth import Idle
 from bench.target import BenchError
 from kvnode.bench import summary
 from tests.tooling.bench.builders import a_job, a_result
-from tests.tooling.bench.test_failover import a_loss
-
-MACHINE = {
-    "when": "2026-11-23T00:00:00+00:00",
-    "commit": "c0ffee",
-    "processor": "a processor",
-    "processors": 2,
-    "system": "a system",
-    "python": "3.11",
-    "packages": {"grpcio": "1.85.1", "kazoo": None},
-    "sync_p50_ms": 0.18,
-    "load_average": 0.1,
-}
+from tests.tooling.bench.results import MACHINE, a_loss
 
 
 def results(*workloads: str, **faults: int) -> Mapping[str, Any]:

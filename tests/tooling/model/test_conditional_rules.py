@@ -7,7 +7,7 @@ import pytest
 from tests.model.reference import conditional
 from tests.model.reference.conditional import Condition, Refusal
 from tests.model.reference.versions import MISSING, Observation, Version
-from tests.tooling.model.test_reference import KEYS, accepts, at, model_of, readable
+from tests.tooling.model.builders import KEYS, accepts, at, model_of, readable
 
 OLD = Observation.of(b"old")
 

@@ -11,37 +11,12 @@ import pytest
 from tests.model import reference
 from tests.model.reference import copies, listings
 from tests.model.reference.counters import increment
-from tests.model.reference.failure import Failure
-from tests.model.reference.layout import Layout, Settings
+from tests.model.reference.layout import Settings
 from tests.model.reference.listings import Selection
-from tests.model.reference.model import Attempt, Model, Place
+from tests.model.reference.model import Place
 from tests.model.reference.rights import allows
-from tests.model.reference.versions import NEVER, Interval, Observation, expiry_at
-
-KEYS, ROOM = Place("default"), Place("default", b"room")
-
-
-def at(start, end=None, **options):
-    return Attempt(Interval(start, start if end is None else end), **options)
-
-
-def model_of(nodes=3, **settings):
-    members = [f"n{number}" for number in range(1, nodes + 1)]
-    keyspaces = {"default": Settings(**settings)}
-    return Model(Layout(keyspaces=keyspaces, members=members))
-
-
-def accepts(check, *args):
-    try:
-        check(*args)
-    except Failure:
-        return False
-    return True
-
-
-def readable(model, attempt, candidates=(None, b"old", b"new"), place=KEYS):
-    """Return the candidates that the model accepts as the value of the key `k`."""
-    return {v for v in candidates if accepts(model.check, place, b"k", Observation.of(v), attempt)}
+from tests.model.reference.versions import NEVER, Observation, expiry_at
+from tests.tooling.model.builders import KEYS, ROOM, accepts, at, model_of, readable
 
 
 def overwritten(model, **options):

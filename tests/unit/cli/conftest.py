@@ -16,6 +16,7 @@ from kvnode.cli.main import main
 from kvnode.runtime.settings.config import default_config
 from tests.support.fakes.admin_service import FAKE
 from tests.support.processes.nodes import free_base
+from tests.unit.cli.builders import OnTerminal, Run
 
 
 @pytest.fixture
@@ -36,9 +37,6 @@ def fake_serve(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "SERVE", FAKE)
 
 
-Run = Callable[..., "tuple[int, str, str]"]
-
-
 @pytest.fixture
 def run(capfd: pytest.CaptureFixture[str]) -> Run:
     """Call the command in this process; return its status, stdout and stderr."""
@@ -49,9 +47,6 @@ def run(capfd: pytest.CaptureFixture[str]) -> Run:
         return status, output.out, output.err
 
     return call
-
-
-OnTerminal = Callable[[], Callable[[], str]]
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.cli import dispatch
 from kvnode.cli.commands import COMMANDS
-from tests.unit.cli.test_main import environment
+from tests.unit.cli.builders import environment
 
 PROGRAM = """
 import asyncio, atexit, os, signal, sys, time, types

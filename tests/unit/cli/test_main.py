@@ -15,13 +15,9 @@ import pytest
 from kvnode import __version__
 from kvnode.cli import dispatch as program
 from kvnode.cli.commands import COMMANDS, GROUPS, all_parsers
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.builders import Run, environment
 
 COMMAND = [sys.executable, "-m", "kvnode.cli.main"]
-
-
-def environment(**more: str) -> dict[str, str]:
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), **more}
 
 
 def called(words: Sequence[str], **more: str) -> subprocess.CompletedProcess[str]:

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from kvnode.cli.progress import Lines, progress
-from tests.unit.cli.conftest import OnTerminal
+from tests.unit.cli.builders import OnTerminal
 
 
 def test_progress_is_printed_as_lines_without_a_terminal(

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvclient.results import Sibling
 from kvnode.cli import terminal
 from kvproto import parts
-from tests.unit.cli.conftest import OnTerminal
+from tests.unit.cli.builders import OnTerminal
 
 
 @given(st.binary())

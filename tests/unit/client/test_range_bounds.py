@@ -6,7 +6,7 @@ import pytest
 
 from kvclient._calls import validation
 from kvproto import kv_pb2 as pb
-from tests.unit.runtime.clients.test_lists import asked
+from tests.unit.runtime.clients.scans import asked
 
 
 def sent(**selection):

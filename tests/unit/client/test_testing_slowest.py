@@ -5,20 +5,11 @@ from __future__ import annotations
 from kvclient import errors
 from kvclient.testing.history import Recorder
 from kvclient.testing.slowest import TOLD, slow, slowest
-
-
-class Clock:
-    """A clock in seconds that the test sets."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
+from tests.support.fakes.clock import FakeClock
 
 
 def test_operation_is_shown_with_the_last_fault_before_its_end() -> None:
-    clock = Clock()
+    clock = FakeClock()
     recorder = Recorder(now=clock)
     early = recorder.invoke(0, "put", "a", value="1")
     clock.now = 0.5
@@ -38,7 +29,7 @@ def test_operation_is_shown_with_the_last_fault_before_its_end() -> None:
 
 
 def test_only_the_slowest_few_finished_operations_are_listed() -> None:
-    clock = Clock()
+    clock = FakeClock()
     recorder = Recorder(now=clock)
     recorder.invoke(0, "get", "never")
     for number in range(5):

@@ -8,7 +8,6 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import (
     AbstractAsyncContextManager,
-    AsyncExitStack,
     asynccontextmanager,
     closing,
 )
@@ -23,99 +22,16 @@ from grpc_health.v1 import health_pb2
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.batch import Family
 from kvnode.core.constants import TURN_GAP_MS_MOST
-from kvnode.lifecycle.cluster_key import create
-from kvnode.lifecycle.server import Server
-from kvnode.runtime.admin.http import HttpServer
-from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.pump import Pump
-from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ServeError
 from kvnode.runtime.topology_codec import encode_topology
-from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import StorageFenced, StorageFull
 from kvnode.storage.rebuild import rebuild
 from kvproto import kv_pb2
-from tests.support.processes.nodes import free_base
+from tests.unit.lifecycle.builders import Cluster, Node
 from tests.unit.runtime.builders import run, turns
-
-
-class Node:
-    """One node of a cluster, in this process."""
-
-    def __init__(self, cluster: Cluster, number: int, *, host: str) -> None:
-        self.address = f"{host}:{cluster.base + number - 1}"
-        self.folder = DataDirectory.open(
-            cluster.directory / f"n{number}",
-            cluster_id=cluster.birth.cluster_id.hex(),
-            node_id=f"n{number}",
-        )
-        self.stop = asyncio.Event()
-        self.site = HttpServer(self.address, Readiness())
-        self.server = Server.open(
-            node_id=f"n{number}",
-            config=cluster.config,
-            cluster_key=cluster.birth,
-            folder=self.folder,
-            listen=self.address,
-            overrides={},
-            incarnation=100 * cluster.incarnations() + number,
-            sync_journal=None,
-            site=self.site,
-        )
-
-    async def live(self) -> None:
-        try:
-            await self.server.run(self.stop)
-        finally:
-            self.folder.close()
-            await asyncio.to_thread(self.site.close)
-
-    async def ready(self) -> None:
-        while self.server.readiness.state == "starting":
-            await turns()
-
-
-class Cluster:
-    """A cluster of in-process nodes on free ports."""
-
-    def __init__(self, directory: Path, count: int, settings: str = "") -> None:
-        self.directory = directory
-        self.base = free_base(count)
-        text = config.render(config.default_config(count, self.base)) + settings
-        self.config = config.parse(text)
-        self.birth = create(directory)
-        self._lives = 0
-
-    def incarnations(self) -> int:
-        self._lives += 1
-        return self._lives
-
-    @asynccontextmanager
-    async def node(self, number: int = 1, *, host: str = "127.0.0.1") -> AsyncIterator[Node]:
-        """Run a node; stop it gracefully at the end."""
-        node = Node(self, number, host=host)
-        task = asyncio.create_task(node.live())
-        ready = asyncio.create_task(node.ready())
-        await asyncio.wait((task, ready), return_when=asyncio.FIRST_COMPLETED)
-        ready.cancel()
-        try:
-            yield node
-        finally:
-            node.stop.set()
-            await task
-
-    @asynccontextmanager
-    async def linked(self) -> AsyncIterator[list[Node]]:
-        """Run all nodes, linked with one another."""
-        async with AsyncExitStack() as stack:
-            starts = [self.node(number) for number in range(1, len(self.config.nodes) + 1)]
-            nodes = await asyncio.gather(*map(stack.enter_async_context, starts))
-            for node in nodes:
-                while len(node.server.node.coordinator.reachable) < len(nodes) - 1:
-                    await turns()
-            yield list(nodes)
 
 
 async def call(node: Node, method: str, request: Any, reply: Any) -> Any:

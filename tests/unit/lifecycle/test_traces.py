@@ -16,9 +16,9 @@ from kvclient._routing import operation
 from kvproto import kv_pb2
 from kvproto.token import partition_of, token
 from kvproto.traces import Trace, of_header
-from tests.unit.lifecycle.test_server import Cluster, Node
+from tests.support.fakes.spans import Spans
+from tests.unit.lifecycle.builders import Cluster, Node
 from tests.unit.runtime.builders import run, turns
-from tests.unit.runtime.test_tracing import Spans
 
 HEADER = "00-000102030405060708090a0b0c0d0e0f-0001020304050607-01"
 

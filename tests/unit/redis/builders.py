@@ -20,9 +20,8 @@ from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.access.unauthenticated import Unauthenticated
 from kvnode.runtime.clients.requests import Caller, Request
 from kvnode.runtime.topology_codec import encode_topology
-from tests.support.clients.resp import INCOMPLETE, as_arguments, packed, reply_reader
-from tests.unit.runtime.builders import Site, run
-from tests.unit.runtime.clients.test_service import ALONE, auto_sync
+from tests.support.clients.resp import INCOMPLETE, Error, as_arguments, packed, reply_reader
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, run
 
 PASSWORD = "a password"
 PASSWORD_HASH = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1).hash(PASSWORD)
@@ -170,3 +169,13 @@ def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **l
             assert site.alarms == []
 
     run(main)
+
+
+PATIENT = {"script_ms": 120_000, "timeout_ms": 60_000}
+"""Limits that a loaded machine does not reach."""
+
+INCREMENT = "local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n"
+
+
+def fails(reply, *parts):
+    return isinstance(reply, Error) and all(part in reply.text for part in parts)

@@ -8,19 +8,11 @@ from dataclasses import replace
 from kvnode.core.constants import CHANGES_KNOWN
 from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import ErrorCode, Failure, Outcome
-from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.access.principals import Principal
-from kvnode.runtime.clients.requests import Caller
+from kvnode.core.users.rights import Right, Role
 from tests.support.clients.resp import Error
 from tests.unit.core.builders import DEFAULT, topology
 from tests.unit.redis.builders import on_a_node
-
-
-def as_user(site, *rights):
-    """Return a connection of a user with these rights."""
-    db, user = site.connect(), User(name="ada", rights=rights)
-    db.protocol.session.caller = Caller(Principal("ada", find=lambda: user), share="ada")
-    return db
+from tests.unit.redis.users import connect_as_user
 
 
 def test_database_is_created_once_with_the_settings_of_default():
@@ -57,7 +49,7 @@ def test_failed_select_keeps_the_database():
             assert (await db("SELECT", number)).text == "ERR DB index is out of range"
         assert (await db("SELECT", 1 << 31)).text.startswith("ERR value is out of range")
         assert "no keyspace is named" in (await db("SELECT", b"nope\xff")).text
-        user = as_user(site, Right(Role.WRITE), Right(Role.READ))
+        user = connect_as_user(site, Right(Role.WRITE), Right(Role.READ))
         assert (await user("SELECT", 1)).text.startswith("NOPERM ada may not create keyspace db1")
         assert await db("GET", "a") == await user("GET", "a") == b"0"
 
@@ -111,7 +103,7 @@ def test_flushes_that_wait_together_share_an_epoch():
 def test_flush_needs_the_admin_right_and_is_audited(caplog):
     async def test(site):
         await site.connect()("SELECT", 1)
-        db = as_user(site, Right(Role.ADMIN, "db1"), Right(Role.WRITE), Right(Role.READ))
+        db = connect_as_user(site, Right(Role.ADMIN, "db1"), Right(Role.WRITE), Right(Role.READ))
         await db("SET", "a", "0")
         for name in ("FLUSHDB", "FLUSHALL"):
             assert (await db(name)).text.startswith(

@@ -1,11 +1,10 @@
 """The gRPC call `Commands`, on a node in the test's own process."""
 
 import asyncio
-from contextlib import asynccontextmanager
 
 import pytest
 
-from kvclient._calls.commands import _decoded, request_of
+from kvclient._calls.commands import _decoded
 from kvnode.redis.execution.table import all_commands
 from kvnode.redis.protocol.replies import NULL_ARRAY, OK, CommandError, Encoded, Members, Pairs
 from kvnode.redis.server import grpc_requests
@@ -14,60 +13,10 @@ from kvnode.redis.server.grpc_streams import UNSENT_RESPONSES_MAX
 from kvnode.redis.server.reply_trees import DEPTH_MAX, TooDeep, fill
 from kvproto import kv_pb2 as pb
 from kvproto.commands import COMMANDS_MAX
-from kvproto.status import Code, StreamEnded
+from kvproto.status import StreamEnded
 from tests.unit.redis.builders import on_a_node
-
-
-class Talk:
-    """Both ends of a stream."""
-
-    def __init__(self):
-        self.requests, self.responses = asyncio.Queue(), asyncio.Queue()
-        self.may_write = asyncio.Event()
-        self.may_write.set()
-        self.serving = None
-
-    async def read(self):
-        return None
-
-    async def read_each(self, handle):
-        while (data := await self.requests.get()) is not None:
-            if isinstance(data, Exception):
-                raise data
-            if handle(data):
-                return True
-        return False
-
-    async def write(self, *messages):
-        await self.may_write.wait()
-        for each in messages:
-            self.responses.put_nowait(pb.CommandsResponse.FromString(each))
-
-    def send(self, *commands, **fields):
-        request = request_of("", [x.split() if isinstance(x, str) else x for x in commands])
-        request.MergeFrom(pb.CommandsRequest(**fields))
-        self.requests.put_nowait(request.SerializeToString())
-
-    async def __call__(self, *commands, **fields):
-        self.send(*commands, **fields)
-        return await self.responses.get()
-
-
-@asynccontextmanager
-async def talking(site):
-    talk, shared = Talk(), site.redis.grpc
-    talk.serving = asyncio.create_task(shared.serve(talk))
-    yield talk
-    talk.requests.put_nowait(StreamEnded(Code.CANCELLED, "gone"))
-    await asyncio.gather(talk.serving, return_exceptions=True)
-    await until(lambda: not shared.running)
-    assert shared.requests.free == shared.replies.free == site.limits.clients_bytes
-    assert not shared.held.buffered_bytes
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.005)
+from tests.unit.redis.grpc_streams import Talk, talking
+from tests.unit.runtime.builders import until
 
 
 def values(response):

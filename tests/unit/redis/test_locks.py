@@ -12,10 +12,9 @@ from kvnode.redis.state.session import node_session
 from kvnode.redis.values import leases
 from kvnode.redis.values.latching import release_latches
 from kvnode.redis.values.leases import Name
-from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.test_sandbox import until
-from tests.unit.redis.test_scripts import INCREMENT, PATIENT, fails
-from tests.unit.redis.test_string_rights import READ, WRITE, as_user
+from tests.unit.redis.builders import INCREMENT, PATIENT, fails, on_a_node
+from tests.unit.redis.users import READ, WRITE, as_user
+from tests.unit.runtime.builders import until
 
 
 def take(site, *keys):

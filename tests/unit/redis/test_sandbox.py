@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvnode.redis.lua import workers
-from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.test_scripts import PATIENT, fails
+from tests.unit.redis.builders import PATIENT, fails, on_a_node
+from tests.unit.runtime.builders import until
 
 ENDLESS = (
     "while true do end",
@@ -18,11 +18,6 @@ ENDLESS = (
     "table.sort({3, 2, 1}, function() while true do end end)",
     "while true do redis.pcall('ping') end",
 )
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 (no event reports it)
-        await asyncio.sleep(0.01)
 
 
 async def kill_when_busy(redis):

@@ -6,7 +6,7 @@ from kvnode.core.users.rights import Right, Role
 from kvnode.redis.commands import scans
 from kvproto.token import token_bytes
 from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.test_databases import as_user
+from tests.unit.redis.users import connect_as_user
 
 KEYS = sorted(b"%b:%d" % (kind, number) for kind in (b"a", b"b", b"c") for number in range(40))
 
@@ -78,7 +78,9 @@ def test_user_with_prefix_rights_learns_nothing_about_other_keys(
     async def test(site):
         await filled(site)
         others = (Right(Role.WRITE), Right(Role.READ, "other"))
-        db = as_user(site, *others, *(Right(Role.READ, "default", each) for each in prefixes))
+        db = connect_as_user(
+            site, *others, *(Right(Role.READ, "default", each) for each in prefixes)
+        )
         found, cursors = await scan_all(db, "COUNT", 8)
         assert found == sorted(await db("KEYS *")) == own
         assert all(cursor in positions or cursor % scans._GRID == 0 for cursor in cursors)
@@ -91,7 +93,7 @@ def test_user_with_prefix_rights_learns_nothing_about_other_keys(
 
 def test_user_who_may_read_nothing_is_denied():
     async def test(site):
-        db = as_user(site, Right(Role.WRITE))
+        db = connect_as_user(site, Right(Role.WRITE))
         replies = await db.pipeline("SCAN 0", "KEYS *", "DBSIZE", "RANDOMKEY")
         assert {reply.code for reply in replies} == {"NOPERM"}
 

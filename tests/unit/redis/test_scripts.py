@@ -7,16 +7,7 @@ import pytest
 
 from kvnode.redis.commands import scripts
 from kvnode.redis.lua import cache
-from tests.support.clients.resp import Error
-from tests.unit.redis.builders import on_a_node
-
-PATIENT = {"script_ms": 120_000, "timeout_ms": 60_000}
-"""Limits that a loaded machine does not reach."""
-INCREMENT = "local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n"
-
-
-def fails(reply, *parts):
-    return isinstance(reply, Error) and all(part in reply.text for part in parts)
+from tests.unit.redis.builders import INCREMENT, PATIENT, fails, on_a_node
 
 
 def test_values_are_converted_as_redis_converts_them():

@@ -2,28 +2,9 @@
 
 from __future__ import annotations
 
-from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.clients.rights.permits import AuthorizingValidator
-from tests.unit.redis.builders import PASSWORD, PASSWORD_HASH, certificate, on_a_node
+from tests.unit.redis.users import READ, WRITE, as_user
 
 LARGE = b"x" * 500
-READ, WRITE = (Right(role, "default", b"a:") for role in (Role.READ, Role.WRITE))
-
-
-def as_user(test, *rights):
-    """Run a test with the connections of a user who has these rights, and of one who has all."""
-    users = {
-        "ada": User(name="ada", password=PASSWORD_HASH, rights=rights),
-        "root": User(name="root", rights=tuple(Right(role) for role in Role)),
-    }
-
-    async def main(site):
-        site.validator.__class__ = AuthorizingValidator
-        redis = site.connect()
-        assert await redis("AUTH", "ada", PASSWORD) == b"OK"
-        await test(redis, site.connect(certificate("user", "root")))
-
-    on_a_node(main, users=users, value_bytes=100)
 
 
 def test_the_write_right_is_enough_to_set_expire_and_delete():

@@ -6,8 +6,7 @@ import pytest
 
 from kvnode.redis.isolation import watching
 from kvnode.redis.state import watch
-from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.test_scripts import INCREMENT, PATIENT, fails
+from tests.unit.redis.builders import INCREMENT, PATIENT, fails, on_a_node
 
 CHANGES = [
     # The key's history, the reads after WATCH, another client's commands, and whether EXEC runs.

@@ -18,7 +18,7 @@ from kvnode.core.handoff.hints import Hints
 from kvnode.core.messages import Failure, Instant, NodeNumber, PeerMessage, Result, SessionId
 from kvnode.core.node import Node
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.ring.topology import NodeId, Topology
+from kvnode.core.ring.topology import Keyspace, NodeId, Topology
 from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.service import ClientService
@@ -29,7 +29,10 @@ from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.inbound import InboundLinks
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.pump import Pump, now_us
+from kvnode.runtime.tracing import Tracing
 from kvnode.storage.port import Position
+from kvproto import peer_pb2
+from kvproto.traces import Trace, extract
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.support.processes.nodes import free_base
 from tests.unit.core.builders import CLUSTER_KEY, NOW, topology
@@ -218,3 +221,37 @@ class Talk:
             while await self.call.read() is not grpc.aio.EOF:
                 pass
         return await self.call.code(), await self.call.details() or ""
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Run the event loop until the condition holds."""
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 (there is no event to wait for)
+            await asyncio.sleep(0.002)
+
+
+ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
+
+
+def auto_sync(site: Site) -> None:
+    """Sync the store whenever the pump requests it, including for earlier requests.
+
+    A single `site.sync()` may come too soon, because a large value first passes through a thread.
+    """
+
+    def sync(_: Position) -> None:
+        asyncio.get_running_loop().call_soon(site.sync)
+
+    site.pump._request_sync = sync
+    if site.syncs:
+        site.sync()
+
+
+HERE = Trace(b"t" * 16, b"caller--")
+
+
+def propagated(traces: Tracing, *messages) -> dict[int, Trace]:
+    """Return the trace context in a frame that carries these messages to a peer."""
+    frame = peer_pb2.PeerFrame()
+    traces.propagate(frame, messages)
+    return extract(frame)

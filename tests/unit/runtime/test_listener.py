@@ -10,7 +10,6 @@ import logging
 import resource
 import socket
 import sys
-from collections.abc import Callable
 from contextlib import ExitStack
 from fcntl import ioctl
 from pathlib import Path
@@ -29,7 +28,7 @@ from kvproto import frames, http2
 from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ClientEnd, ServerEnd, call_unary, dial
 from tests.support.processes.nodes import free_base
-from tests.unit.runtime.builders import run
+from tests.unit.runtime.builders import run, until
 
 TALK = "/test.Echo/Talk"
 PATIENT_S = 20.0
@@ -91,14 +90,6 @@ async def _say(data: bytes, _: Any) -> bytes:
 
 async def _much(_: bytes, __: Any) -> bytes:
     return bytes(40 << 20)
-
-
-async def until(question: Callable[[], bool]) -> None:
-    """Run the event loop until the condition holds."""
-    async with asyncio.timeout(PATIENT_S):
-        # There is no event to wait for, so this polls.
-        while not question():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 def unread(transport: asyncio.Transport) -> int:

@@ -18,6 +18,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.outbox import InFlight, Outgoing, ResponseTime
+from tests.support.fakes.clock import FakeClock
 from tests.unit.runtime.builders import run
 
 NEVER_MS = 3_600_000
@@ -479,45 +480,35 @@ def test_surplus_responses_do_not_reduce_the_in_flight_count() -> None:
     assert flight.count == 2
 
 
-class Clock:
-    """A clock that advances only when the test sets it."""
-
-    def __init__(self) -> None:
-        self.now_s = 100.0
-
-    def __call__(self) -> float:
-        return self.now_s
-
-
 def test_response_time_is_a_moving_average_that_excludes_idle_time() -> None:
-    clock = Clock()
+    clock = FakeClock(100.0)
     answers = ResponseTime(clock)
     assert answers.ms == 0
     for _ in range(50):
         answers.begin(3)
-        clock.now_s += 0.04
+        clock.now += 0.04
         answers.end(3)
-        clock.now_s += 1  # idle time, with no request outstanding
+        clock.now += 1  # idle time, with no request outstanding
     assert answers.ms == pytest.approx(40, rel=0.01)
 
 
 def test_unanswered_operation_makes_each_sample_wait_for_one_more_response() -> None:
-    clock = Clock()
+    clock = FakeClock(100.0)
     answers = ResponseTime(clock)
     answers.begin(1)  # this one is never answered
     for _ in range(50):
         answers.begin(2)
-        clock.now_s += 0.01
+        clock.now += 0.01
         answers.end(2)
     assert answers.ms == pytest.approx(20, rel=0.1)
 
 
 def test_surplus_responses_do_not_complete_a_later_sample() -> None:
-    clock = Clock()
+    clock = FakeClock(100.0)
     answers = ResponseTime(clock)
     answers.end(10)
     answers.begin(1)
-    clock.now_s += 0.02
+    clock.now += 0.02
     assert answers.ms == 0
     answers.end(1)
     assert answers.ms == pytest.approx(5)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 
 from kvnode.core.constants import TURN_OPERATIONS
@@ -21,40 +18,17 @@ from kvnode.core.messages import (
     PeerUp,
     PutResult,
     ReplicaWriteReply,
-    SessionId,
     Status,
 )
-from kvnode.core.ring.topology import Durability, Keyspace, Topology
+from kvnode.core.ring.topology import Durability, Keyspace
 from kvnode.core.versions.record import Encoded
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.pump import now_us, wall_ms
 from tests.unit.core.builders import get, put, record, replica_write, topology, version
 from tests.unit.runtime.builders import Driven, run, turns
+from tests.unit.runtime.pump_events import SESSION, alone, broken, read, soon, write
 
-ALONE = Keyspace(name="default", n=1, r=1, w=1)
 LOOSE = Keyspace(name="default", n=1, r=1, w=1, durability=Durability.PERIODIC)
-SESSION = SessionId(5)
-
-
-def alone(keyspace: Keyspace = ALONE) -> Topology:
-    return topology(1, keyspaces=[keyspace])
-
-
-def soon() -> Instant:
-    return Instant(now_us() + 5_000_000)
-
-
-def write(value: bytes = b"v", number: int = 8, keyspace: Keyspace = ALONE) -> ClientOps:
-    timestamp = wall_ms() << 16 | number
-    request = put(
-        f"put{number}", value, id=number, w=1, keyspace=keyspace, deadline_us=soon(),
-        timestamp=timestamp,
-    )  # fmt: skip
-    return ClientOps(SESSION, (), (request,))
-
-
-def read(number: int = 7) -> ClientOps:
-    return ClientOps(SESSION, (get(id=number, r=1, keyspace=ALONE, deadline_us=soon()),), ())
 
 
 def test_a_write_is_answered_only_once_it_is_durable() -> None:
@@ -296,13 +270,6 @@ def test_core_learns_of_a_lost_peer_before_it_handles_later_requests() -> None:
         assert failure.code is ErrorCode.UNAVAILABLE
 
     run(test)
-
-
-def broken(error: Exception) -> Callable[..., Any]:
-    def fail(*_: Any, **__: Any) -> Any:
-        raise error
-
-    return fail
 
 
 def test_wake_without_an_event_runs_one_turn() -> None:

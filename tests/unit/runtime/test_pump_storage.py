@@ -30,7 +30,7 @@ from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenc
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, get
 from tests.unit.runtime.builders import Driven, run, turns
-from tests.unit.runtime.test_pump import ALONE, SESSION, alone, broken, read, soon, write
+from tests.unit.runtime.pump_events import ALONE, SESSION, alone, broken, read, soon, write
 
 
 def test_long_write_stall_blocks_the_node_once_until_writes_succeed(

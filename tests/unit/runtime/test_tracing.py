@@ -29,31 +29,12 @@ from kvnode.runtime import span_export, tracing
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.tracing import Tracing
 from kvproto import kv_pb2, peer_pb2
-from kvproto.traces import Trace, extract, pack
+from kvproto.traces import Trace, pack
 from tests.support.fakes.collector import collecting
+from tests.support.fakes.spans import Spans
 from tests.support.processes.nodes import until
 from tests.unit.core.builders import KEY
-
-HERE = Trace(b"t" * 16, b"caller--")
-
-
-class Spans:
-    """A fake span collector."""
-
-    def __init__(self) -> None:
-        self.ended: list[tuple[str, Trace, str]] = []
-
-    def __call__(self, name: str, trace: Trace):
-        spans = self
-
-        class Span:
-            def __init__(self) -> None:
-                self.trace = trace._replace(parent_id=name.encode().ljust(8, b"-"))
-
-            def end(self, error: str) -> None:
-                spans.ended.append((name, trace, error))
-
-        return Span()
+from tests.unit.runtime.builders import HERE, propagated
 
 
 def tracing_of(requested: dict, spans=None) -> Tracing:
@@ -71,13 +52,6 @@ def gets(**traced: Trace) -> kv_pb2.PipelineRequest:
 
 def read(number: int) -> ReplicaRead:
     return ReplicaRead(number, KEY, 0, b"")
-
-
-def propagated(traces: Tracing, *messages) -> dict[int, Trace]:
-    """Return the trace context in a frame that carries these messages to a peer."""
-    frame = peer_pb2.PeerFrame()
-    traces.propagate(frame, messages)
-    return extract(frame)
 
 
 def got(number: int) -> GetResult:

@@ -12,7 +12,7 @@ from kvclient import Conflict, KVError
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvclient._transport.unary import first_answer
 from kvnode.cli.backup.conflict_log import encode_conflict
-from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
+from kvnode.cli.backup.folder import BackupFolder, Snapshot
 from kvnode.cli.backup.restore import Restorer, requests_of, select_keyspaces, within_limit
 from kvnode.cli.backup.resume import ForeignData, find_resume_point
 from kvnode.cli.backup.segments import packed
@@ -23,13 +23,7 @@ from kvnode.core.versions.saved import SavedVersion
 from kvproto import parts
 from kvproto.expiry import NEVER
 from kvproto.status import Code, Status, StreamEnded
-
-
-def space(name: str = "carts", *segments: str) -> SavedKeyspace:
-    return SavedKeyspace(
-        name=name, n=3, r=2, w=2, sloppy=True, resolve="majority", ttl_ms=0, durability="fsync",
-        segments=segments,
-    )  # fmt: skip
+from tests.unit.cli.backup.builders import space
 
 
 class Store:

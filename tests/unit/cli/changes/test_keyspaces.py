@@ -17,7 +17,7 @@ from kvnode.runtime.settings import config
 from kvproto import kv_pb2
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.builders import Run
 
 
 class KeyspaceCluster:

@@ -17,7 +17,7 @@ from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
 from tests.support.fakes.rebalancing import RebalancingCluster
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.builders import Run
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import kvclient
 from kvnode.cli.changes import transfers
 from kvproto import kv_pb2 as pb
 from tests.support.fakes.rebalancing import RebalancingCluster
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.builders import Run
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.builders import Run
 
 LIMITS = """# A night's import needs them.
 [limits]  # since spring

@@ -9,7 +9,7 @@ import pytest
 from kvclient._admin.transfers import Transfer, Transfers
 from kvnode.cli.cluster.ring_picture import Ring, drawn, ring_of, show
 from kvproto import kv_pb2
-from tests.unit.cli.conftest import OnTerminal
+from tests.unit.cli.builders import OnTerminal
 
 QUARTERS = Ring(
     name="c",

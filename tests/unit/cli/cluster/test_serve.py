@@ -14,7 +14,7 @@ from kvnode.lifecycle import serve as runtime
 from kvnode.lifecycle.cluster_key import load
 from kvnode.lifecycle.serve import ServeOptions
 from kvnode.runtime.settings.config import default_config, render
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.builders import Run
 
 
 @pytest.fixture

@@ -14,9 +14,7 @@ from kvnode.lifecycle.cluster_key import load
 from kvproto import kv_pb2
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base, until
-from tests.unit.cli.conftest import Run
-
-STAMP = 1_700_000_000_000 << 16
+from tests.unit.cli.builders import Run, topology
 
 
 def status_of(node: str) -> kv_pb2.Status:
@@ -24,17 +22,6 @@ def status_of(node: str) -> kv_pb2.Status:
         node=node, cluster="kvnode", epoch=2, state="up", incarnation=255, pid=4242,
         version="0.1", records=12_345, bytes=2_000_000, pending_hints=1_200, unproven_partitions=7,
         peers=[kv_pb2.PeerStatus(node="n9", state="down")],
-    )  # fmt: skip
-
-
-def topology(*addresses: str) -> kv_pb2.Topology:
-    members = [
-        kv_pb2.Member(id=f"n{i}", number=i, address=address)
-        for i, address in enumerate(addresses, 1)
-    ]
-    return kv_pb2.Topology(
-        name="far", epoch=2, partitions=2, members=members, walk_length=1, walk=[1, 2],
-        keyspaces=[kv_pb2.Keyspace(name="default", n=1)],
     )  # fmt: skip
 
 

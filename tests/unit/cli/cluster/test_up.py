@@ -22,7 +22,7 @@ from kvnode.cli.cluster.process import Process
 from kvnode.runtime.settings.config import default_config, render
 from tests.support.fakes.admin_service import FAKE
 from tests.support.stores import wait_until
-from tests.unit.cli.conftest import OnTerminal, Run
+from tests.unit.cli.builders import OnTerminal, Run
 
 pytestmark = pytest.mark.usefixtures("fake_serve")
 

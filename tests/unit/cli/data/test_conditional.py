@@ -9,13 +9,13 @@ import pytest
 import kvclient
 from kvclient.errors import denied_in_doubt
 from kvnode.cli.cluster import target
-from tests.unit.cli.data.test_requests import SEEDS, Fake
+from tests.support.fakes.client import SEEDS, FakeClient
 
 VERSION = 117_855_309_004_800_001
 NO_CONDITION = {"present": False, "version": None, "equals": None, "exclusive": False, "timeout": 5}
 
 
-class Scripted(Fake):
+class Scripted(FakeClient):
     """Answers every conditional call with `result`, which may be an error."""
 
     result = VERSION

@@ -9,8 +9,7 @@ from kvnode.core.replica.sibling_limit import CROWDED_OUT
 from kvproto import kv_pb2
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.cluster.test_status import STAMP, topology
-from tests.unit.cli.conftest import OnTerminal, Run
+from tests.unit.cli.builders import STAMP, OnTerminal, Run, topology
 
 SETTLED_MS = 1_700_000_000_000
 

@@ -19,7 +19,7 @@ from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
 from kvproto.typed_keys import KeyType
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.builders import Run
 from tests.unit.core.builders import cart, generations_of_carts
 from tests.unit.core.builders import record as core_record
 from tests.unit.core.builders import version as core_version

@@ -10,8 +10,8 @@ import pytest
 
 import kvclient
 from kvnode.cli.data import notes
-from tests.unit.cli.conftest import OnTerminal, Run
-from tests.unit.cli.data.test_requests import SEEDS, Fake
+from tests.support.fakes.client import SEEDS, FakeClient
+from tests.unit.cli.builders import OnTerminal, Run
 
 NAMES = [b"a", b"b\n", b"\xff"]
 
@@ -36,7 +36,7 @@ class FakeScan(Iterator[bytes]):
         return name
 
 
-class Listed(Fake):
+class Listed(FakeClient):
     """A fake keyspace that supports scans."""
 
     ends_after = -1

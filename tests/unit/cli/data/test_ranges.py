@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 import kvclient
-from tests.unit.cli.conftest import Run
-from tests.unit.cli.data.test_requests import SEEDS, Fake
+from tests.support.fakes.client import SEEDS, FakeClient
+from tests.unit.cli.builders import Run
 
 
-class Ranged(Fake):
+class Ranged(FakeClient):
     """A fake collection with two entries."""
 
     def range(self, *bounds: bytes | None, **how: Any) -> list[tuple[bytes, bytes]]:

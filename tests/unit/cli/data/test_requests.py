@@ -4,90 +4,26 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 import kvclient
 from kvnode.cli.cluster import target
 from kvnode.cli.data import requests
-from tests.unit.cli.conftest import OnTerminal, Run
-
-STAMP = 1_700_000_000_000 << 16
-
-
-class Fake:
-    """A fake that acts as both the client and its keyspace."""
-
-    def __init__(self) -> None:
-        self.asked: list[tuple[Any, ...]] = []
-        self.record: kvclient.Record | None = kvclient.Record(b"v\x1b\n", b"", STAMP)
-        self.error: kvclient.KVError | None = None
-        self.topology = SimpleNamespace(cluster_id=b"")
-
-    def __call__(self, addresses: tuple[str, ...], *, timeout: float) -> Fake:
-        self.asked.append((addresses, timeout))
-        return self
-
-    def __enter__(self) -> Fake:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.asked.append(("closed",))
-
-    def keyspace(self, name: str) -> Fake:
-        self.asked.append((name,))
-        return self
-
-    def collection(self, key: bytes) -> Fake:
-        self.asked.append(("in", key))
-        return self
-
-    def collections(self, prefix: bytes, **how: object) -> Iterator[bytes]:
-        return iter(())
-
-    def keys(self, **how: Any) -> Iterator[bytes]:
-        return iter(())
-
-    def get_record(self, key: bytes, **how: object) -> kvclient.Record | None:
-        self.asked.append((key, how))
-        if self.error:
-            raise self.error
-        return self.record
-
-    def get_pieces(self, key: bytes, **how: object) -> Iterator[bytes] | None:
-        self.asked.append((key, how))
-        if self.error:
-            raise self.error
-        if self.record is None:
-            return None
-        assert self.record.value is not None
-        return iter([self.record.value[:1], self.record.value[1:]])
-
-    def put(self, key: bytes, value: bytes, **how: object) -> kvclient.WriteResult:
-        self.asked.append((key, value, how))
-        return kvclient.WriteResult(b"", ("n2", "n1"), STAMP)
-
-    def delete(self, key: bytes, **how: object) -> kvclient.WriteResult:
-        self.asked.append((key, how))
-        return kvclient.WriteResult(b"", ("n3",), STAMP)
+from tests.support.fakes.client import SEEDS, STAMP, FakeClient
+from tests.unit.cli.builders import OnTerminal, Run
 
 
 @pytest.fixture
-def fake(monkeypatch: pytest.MonkeyPatch) -> Fake:
-    made = Fake()
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeClient:
+    made = FakeClient()
     monkeypatch.setattr(kvclient, "Client", made)
     monkeypatch.setattr(target, "any_reachable", lambda *_, **__: True)
     return made
 
 
-SEEDS = ("--seeds", "a:1,b:2")
-
-
-def test_get_writes_the_raw_value_to_a_pipe(run: Run, fake: Fake) -> None:
+def test_get_writes_the_raw_value_to_a_pipe(run: Run, fake: FakeClient) -> None:
     assert run("get", "k", *SEEDS) == (0, "v\x1b\n", "")
     assert fake.asked == [
         (("a:1", "b:2"), 5.0),
@@ -97,20 +33,22 @@ def test_get_writes_the_raw_value_to_a_pipe(run: Run, fake: Fake) -> None:
     ]
 
 
-def test_a_value_is_escaped_on_a_terminal(run: Run, fake: Fake, on_terminal: OnTerminal) -> None:
+def test_a_value_is_escaped_on_a_terminal(
+    run: Run, fake: FakeClient, on_terminal: OnTerminal
+) -> None:
     shown = on_terminal()
     assert run("get", "k", *SEEDS)[0] == 0
     assert shown() == "v\\x1b\n\n"
 
 
-def test_flags_reach_the_client(run: Run, fake: Fake) -> None:
+def test_flags_reach_the_client(run: Run, fake: FakeClient) -> None:
     run("get", "k", *SEEDS, "--r", "3", "--timeout", "1.5", "--keyspace", "carts")
     assert fake.asked[1:3] == [
         ("carts",), (b"k", {"r": 3, "timeout": 1.5}),
     ]  # fmt: skip
 
 
-def test_get_fails_for_a_missing_key_but_not_for_an_empty_value(run: Run, fake: Fake) -> None:
+def test_get_fails_for_a_missing_key_but_not_for_an_empty_value(run: Run, fake: FakeClient) -> None:
     fake.record = None
     assert run("get", "k\x07", *SEEDS) == (1, "", "kvnode: key 'k\\x07' not found\n")
     fake.record = kvclient.Record(b"", b"", STAMP)
@@ -118,7 +56,7 @@ def test_get_fails_for_a_missing_key_but_not_for_an_empty_value(run: Run, fake: 
 
 
 def test_put_reads_the_value_from_an_argument_a_file_or_stdin(
-    run: Run, fake: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, fake: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_bytes(b"\0of a file\n")
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"from stdin\n")))
@@ -130,25 +68,27 @@ def test_put_reads_the_value_from_an_argument_a_file_or_stdin(
     assert fake.asked[2][2] == {"ttl": 9.0, "w": 2, "timeout": 5.0}
 
 
-def test_put_and_delete_print_the_nodes_that_acknowledged(run: Run, fake: Fake) -> None:
+def test_put_and_delete_print_the_nodes_that_acknowledged(run: Run, fake: FakeClient) -> None:
     assert run("put", "k", "word", *SEEDS) == (0, "stored 4 B on n1, n2\n", "")
     assert run("delete", "k", *SEEDS) == (0, "deleted on n3\n", "")
 
 
-def test_put_reports_a_missing_file_before_connecting(run: Run, fake: Fake) -> None:
+def test_put_reports_a_missing_file_before_connecting(run: Run, fake: FakeClient) -> None:
     assert run("put", "k", "@missing", *SEEDS) == (
         1, "", "kvnode: file not found: missing; pass --raw to use @missing literally\n",
     )  # fmt: skip
     assert fake.asked == []
 
 
-def test_put_raw_stores_the_argument_literally(run: Run, fake: Fake) -> None:
+def test_put_raw_stores_the_argument_literally(run: Run, fake: FakeClient) -> None:
     for word in ("@ada", "-", "@"):
         assert run("put", "k", word, "--raw", *SEEDS)[0] == 0
     assert [one[1] for one in fake.asked if len(one) == 3] == [b"@ada", b"-", b"@"]
 
 
-def test_an_endless_file_is_refused(run: Run, fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_endless_file_is_refused(
+    run: Run, fake: FakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(requests, "_INPUT_MAX", 1000)
     status, _, output = run("put", "k", "@/dev/zero", *SEEDS)
     assert (status, output) == (
@@ -156,7 +96,7 @@ def test_an_endless_file_is_refused(run: Run, fake: Fake, monkeypatch: pytest.Mo
     )  # fmt: skip
 
 
-def test_client_errors_are_printed_unchanged(run: Run, fake: Fake) -> None:
+def test_client_errors_are_printed_unchanged(run: Run, fake: FakeClient) -> None:
     fake.error = kvclient.InvalidRequest("r must be 1 to 3, got 9")
     assert run("get", "k", *SEEDS) == (2, "", "kvnode: r must be 1 to 3, got 9\n")
     fake.error = kvclient.Unavailable("1 of 2 replicas")
@@ -170,14 +110,14 @@ def siblings(*values: bytes | None) -> tuple[kvclient.Sibling, ...]:
     )
 
 
-def test_get_fails_if_a_key_has_several_sibling_values(run: Run, fake: Fake) -> None:
+def test_get_fails_if_a_key_has_several_sibling_values(run: Run, fake: FakeClient) -> None:
     fake.error = kvclient.MultipleValues((b"a", b"b"), b"")
     status, out, output = run("get", "k", *SEEDS)
     assert (status, out) == (1, "")
     assert output.startswith("kvnode: 2 concurrent values")
 
 
-def test_explain_shows_replicas_votes_and_the_rule(run: Run, fake: Fake) -> None:
+def test_explain_shows_replicas_votes_and_the_rule(run: Run, fake: FakeClient) -> None:
     report = kvclient.ReplicaReport("n1", "record", 1.25, ("a:1",), "a:1", True, True, "ok")
     fake.record = kvclient.Record(
         b"a", b"", STAMP, siblings(b"a", b"\x1b"), {"n1": f"{0:016x}:1"},
@@ -200,7 +140,7 @@ def test_explain_shows_replicas_votes_and_the_rule(run: Run, fake: Fake) -> None
     ]
 
 
-def test_explain_of_a_missing_key_prints_the_rule_and_fails(run: Run, fake: Fake) -> None:
+def test_explain_of_a_missing_key_prints_the_rule_and_fails(run: Run, fake: FakeClient) -> None:
     explain = kvclient.Explain("r replicas agree", (), ())
     fake.record = kvclient.Record(None, b"", 0, explain=explain)
     status, out, _ = run("get", "k", *SEEDS, "--explain")
@@ -208,7 +148,7 @@ def test_explain_of_a_missing_key_prints_the_rule_and_fails(run: Run, fake: Fake
     assert out.startswith("value       absent\ndecided by  r replicas agree (agreed)\n")
 
 
-def test_a_key_may_be_in_a_collection(run: Run, fake: Fake) -> None:
+def test_a_key_may_be_in_a_collection(run: Run, fake: FakeClient) -> None:
     for words in (("get", "k"), ("put", "k", "v"), ("delete", "k")):
         fake.asked.clear()
         status, _, _ = run(*words, "--in", "room:7", *SEEDS)

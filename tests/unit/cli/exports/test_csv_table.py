@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvnode.cli.exports.csv_table import Writer
 from kvnode.cli.exports.rows import BadLine, Row
 from tests.unit.cli.exports.reading import read, read_with_notes
-from tests.unit.cli.exports.test_json_lines import rows
+from tests.unit.cli.exports.strategies import rows
 
 SEVERAL = [
     Row(b"user:1", b"Ada, Countess of Lovelace"),

@@ -14,18 +14,7 @@ from kvnode.cli.exports.json_lines import encode_row
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from tests.unit.cli.exports.reading import read
-
-texts = st.text().map(lambda text: text.encode(errors="replace"))
-rows = st.builds(
-    Row,
-    st.binary(min_size=1, max_size=9) | texts.filter(lambda data: 0 < len(data) < 4096),
-    st.binary() | texts,
-    st.integers(0, 2**62),
-    ttl_s=st.just(0.0),
-    key_type=st.none(),
-    member=st.just(b""),
-    entry_id=st.just(b""),
-)
+from tests.unit.cli.exports.strategies import rows
 
 
 @given(st.lists(rows))

@@ -20,7 +20,7 @@ from kvproto.typed_keys import KeyType
 from tests.support.workloads import typed_data
 from tests.unit.cli.exports.reading import read, read_with_notes
 from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.test_grpc_streams import talking
+from tests.unit.redis.grpc_streams import talking
 
 
 class Keyspace:

@@ -24,20 +24,11 @@ from kvnode.cli.load.chaos_view import (
     show_verdict,
     view,
 )
+from tests.support.fakes.clock import FakeClock
 
 KILL = Fault(at_s=1, kind="kill", nodes=("n2",))
 HALVES = Fault(at_s=9, kind="halves")
 IDS = ("n1", "n2", "n3")
-
-
-class Time:
-    """A clock that is set by hand."""
-
-    def __init__(self) -> None:
-        self.now = 50.0
-
-    def __call__(self) -> float:
-        return self.now
 
 
 def tally(done: int, *, failed: int = 0, worst_ms: float = 7.0) -> Tally:
@@ -64,7 +55,7 @@ def test_the_headline_includes_the_seed() -> None:
 def test_a_pipe_gets_faults_immediately_and_load_progress_periodically(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    time = Time()
+    time = FakeClock(50.0)
     lines = Lines(time, every_s=5)
     lines.on_phase("load")
     lines.on_tick(tally(0))
@@ -83,7 +74,7 @@ def test_a_pipe_gets_faults_immediately_and_load_progress_periodically(
 
 
 def test_the_recent_worst_latency_is_reset_after_each_line() -> None:
-    time, reported = Time(), tally(10)
+    time, reported = FakeClock(50.0), tally(10)
     lines = Lines(time, every_s=5)
     time.now += 5
     lines.on_tick(reported)
@@ -108,7 +99,7 @@ def live() -> Live:
 
 
 def test_a_terminal_shows_the_active_faults_of_each_node(live: Live) -> None:
-    picture = Picture(IDS, live, Time())  # type: ignore[arg-type]
+    picture = Picture(IDS, live, FakeClock(50.0))  # type: ignore[arg-type]
     picture.on_event(Event("begun", KILL))
     assert live.text.count("kill n2") == 2  # At the node and in the event list.
     picture.on_event(Event("ended", KILL))
@@ -118,7 +109,7 @@ def test_a_terminal_shows_the_active_faults_of_each_node(live: Live) -> None:
 
 
 def test_a_terminal_shows_a_joining_node_while_its_change_is_active(live: Live) -> None:
-    picture = Picture(IDS, live, Time())  # type: ignore[arg-type]
+    picture = Picture(IDS, live, FakeClock(50.0))  # type: ignore[arg-type]
     change = Fault(at_s=1, kind="replace", nodes=("n2", "n4"))
     picture.on_event(Event("begun", change))
     assert live.text.count("replace n2 by n4") == 3  # At both nodes and in the event list.
@@ -127,7 +118,7 @@ def test_a_terminal_shows_a_joining_node_while_its_change_is_active(live: Live) 
 
 
 def test_on_a_terminal_the_load_and_the_phase_are_shown(live: Live) -> None:
-    picture = Picture(IDS, live, Time())  # type: ignore[arg-type]
+    picture = Picture(IDS, live, FakeClock(50.0))  # type: ignore[arg-type]
     picture.on_tick(tally(1_000, failed=3))
     assert "1,000 operations" in live.text
     assert "3 failed" in live.text
@@ -136,7 +127,7 @@ def test_on_a_terminal_the_load_and_the_phase_are_shown(live: Live) -> None:
 
 
 def test_a_skipped_fault_is_not_shown_as_active(live: Live) -> None:
-    picture = Picture(IDS, live, Time())  # type: ignore[arg-type]
+    picture = Picture(IDS, live, FakeClock(50.0))  # type: ignore[arg-type]
     picture.on_event(Event("passed over", KILL))
     assert live.text.count("kill n2 passed over") == 1
     assert picture._active == []

@@ -13,7 +13,7 @@ from kvnode.cli.repair.hints import Lines
 from kvproto import kv_pb2
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.conftest import OnTerminal, Run
+from tests.unit.cli.builders import OnTerminal, Run
 
 
 class FakeResponses:

@@ -12,8 +12,7 @@ from kvnode.cli.repair.repair import Lines, RepairProgress
 from kvproto import kv_pb2
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.cluster.test_status import topology
-from tests.unit.cli.conftest import OnTerminal, Run
+from tests.unit.cli.builders import OnTerminal, Run, topology
 
 
 def line(partition: int, peer: str, state: str, differing: int = 0) -> kv_pb2.RepairLine:

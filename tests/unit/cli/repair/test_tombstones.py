@@ -8,8 +8,7 @@ from contextlib import ExitStack, contextmanager
 from kvproto import kv_pb2
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
-from tests.unit.cli.cluster.test_status import topology
-from tests.unit.cli.conftest import OnTerminal, Run
+from tests.unit.cli.builders import OnTerminal, Run, topology
 
 Response = kv_pb2.WhyNotReapedResponse
 

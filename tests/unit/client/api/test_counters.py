@@ -1,6 +1,5 @@
 """`incr`, `decr` and `get_count`, on a fake connection."""
 
-# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 import asyncio
@@ -13,25 +12,7 @@ from kvclient._api.async_counters import AsyncCounters
 from kvclient._api.counters import Counters
 from kvclient._routing.operation import Operation
 from kvclient.errors import InvalidRequest, Uncertain
-
-
-class FakeConnection:
-    """A fake connection that completes each operation with the test's function."""
-
-    def __init__(self, act: Callable[[Operation], None]) -> None:
-        self._act = act
-        self.seen: list[Operation] = []
-
-    def finish(self, operation: Operation, timeout: float | None, session: object) -> None:
-        self.seen.append(operation)
-        self._act(operation)
-
-
-class AsyncFakeConnection(FakeConnection):
-    async def finish(  # type: ignore[override]
-        self, operation: Operation, timeout: float | None, session: object
-    ) -> None:
-        super().finish(operation, timeout, session)
+from tests.support.fakes.connection import AsyncFakeConnection, FakeConnection
 
 
 def responds_with(number: bytes | None) -> Callable[[Operation], None]:

@@ -1,6 +1,5 @@
 """`touch` and `ttl`, on a fake connection."""
 
-# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 import asyncio
@@ -15,32 +14,7 @@ from kvclient._api.expiry import Expiry
 from kvclient._routing.operation import GET_EXPLAIN, Operation
 from kvclient.errors import Unavailable
 from kvproto import kv_pb2 as pb
-
-NOW_MS = 1_700_000_000_000
-
-
-class FakeConnection:
-    """A fake connection that completes each operation with the test's function."""
-
-    def __init__(self, act: Callable[[Operation], None]) -> None:
-        self._act = act
-        self.seen: list[Operation] = []
-
-    def finish(
-        self, operation: Operation, timeout: float | None, session: object, **_: bool
-    ) -> None:
-        self.seen.append(operation)
-        self._act(operation)
-
-    def wall_ms(self) -> int:
-        return NOW_MS
-
-
-class AsyncFakeConnection(FakeConnection):
-    async def finish(  # type: ignore[override]
-        self, operation: Operation, timeout: float | None, session: object, **_: bool
-    ) -> None:
-        super().finish(operation, timeout, session)
+from tests.support.fakes.connection import NOW_MS, AsyncFakeConnection, FakeConnection
 
 
 def make_handle(act: Callable[[Operation], None]) -> tuple[Expiry, FakeConnection]:

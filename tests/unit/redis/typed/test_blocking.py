@@ -16,7 +16,7 @@ from kvnode.redis.typed import blocking
 from kvnode.redis.typed.blocking import announce, block, timeout_of
 from tests.support.clients.resp import packed
 from tests.unit.redis.builders import certificate, on_a_node
-from tests.unit.runtime.clients.test_service import ALONE
+from tests.unit.runtime.builders import ALONE, until
 
 
 @pytest.fixture
@@ -46,12 +46,6 @@ def queue(monkeypatch):
     table.command("TAKE", 3, keys=table.ONE_KEY, roles=table.READS_AND_WRITES)(take)
     yield queue
     del table.COMMANDS[b"TAKE"]
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
 
 
 async def blocked(site, holder=None):

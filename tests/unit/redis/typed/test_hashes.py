@@ -10,7 +10,7 @@ from kvnode.redis.typed.sweeps import sweep
 from kvproto.parts import MANIFEST_MARK
 from kvproto.typed_keys import TYPED_MARK, KeyType
 from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.typed.test_headers import run_job, stored_members
+from tests.unit.redis.typed.builders import run_job, stored_members
 
 
 def test_a_small_hash_returns_its_fields_in_the_order_of_writing():

@@ -6,30 +6,15 @@ from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey, member_id
 from kvnode.redis.typed.sweeps import check, sweep
-from kvnode.redis.values.headers import header_in, header_read, member_scan
 from kvnode.runtime.clients.requests import Read, Write
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.clients.resp import Error
 from tests.unit.redis.builders import on_a_node
+from tests.unit.redis.typed.builders import run_job, stored_header, stored_members
 
 
 def is_wrong_type(reply):
     return isinstance(reply, Error) and reply.text.startswith("WRONGTYPE")
-
-
-async def stored_members(site, key):
-    session = node_session(site.redis.host, "default")
-    return len((await site.execute(member_scan(session, key))).keys)
-
-
-async def stored_header(site, key):
-    return header_in(await site.execute(header_read(node_session(site.redis.host, "default"), key)))
-
-
-async def run_job(site, job, key):
-    """Run a job as if the grace period had passed."""
-    session = node_session(site.redis.host, "default")
-    return await site.run_steps(job(session, key, site.redis.host.wall_ms() + 1_000))
 
 
 def test_a_deleted_key_starts_empty_when_it_is_created_again():

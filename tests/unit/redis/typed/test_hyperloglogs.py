@@ -13,9 +13,9 @@ from kvnode.redis.typed.sweeps import sweep
 from kvnode.redis.values import hyperloglog
 from kvnode.redis.values.headers import member_scan
 from kvnode.runtime.clients.requests import Write
-from tests.unit.cli.backup.test_typed_keys import backup_after, restore
+from tests.unit.cli.backup.builders import backup_after, restore
 from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.typed.test_headers import run_job, stored_header, stored_members
+from tests.unit.redis.typed.builders import run_job, stored_header, stored_members
 
 
 async def stored_rows(site, key):

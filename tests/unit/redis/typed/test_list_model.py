@@ -5,7 +5,7 @@ import pytest
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.list_memory import STRETCHES_MAX, ListMemories, Stretches
 from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.typed.test_blocking import until
+from tests.unit.runtime.builders import until
 
 ITEMS = [b"a", b"b", b"c", b"", b"\0", b"\0\0", b"\0\1" + bytes(60), b"\0kvnode.typed\0s"]
 

@@ -20,8 +20,7 @@ from kvnode.runtime.clients.requests import ScanRequest
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import certificate, on_a_node
-from tests.unit.redis.typed.test_blocking import until
-from tests.unit.runtime.clients.test_service import ALONE
+from tests.unit.runtime.builders import ALONE, until
 
 HOUR_MS = 3_600_000
 COMMAND = b"c" * list_entries.COMMAND_ID_BYTES

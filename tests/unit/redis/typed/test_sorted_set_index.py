@@ -14,7 +14,7 @@ from kvnode.redis.values.headers import member_scan
 from kvnode.runtime.clients.requests import Read, ScanRequest
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.unit.redis.builders import on_a_node
-from tests.unit.redis.typed.test_headers import run_job, stored_header, stored_members
+from tests.unit.redis.typed.builders import run_job, stored_header, stored_members
 
 
 async def opened(site):

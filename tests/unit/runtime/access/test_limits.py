@@ -23,16 +23,11 @@ from kvproto.tls import TLS
 from tests.support.clients import raw_callers as raw
 from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
 from tests.unit.runtime import builders
-from tests.unit.runtime.access.test_gate import (  # noqa: F401 (fixtures)
-    PATIENT_S,
-    USERS,
-    House,
-    authority,
-    methods,
-)
-from tests.unit.runtime.test_listener import until
+from tests.unit.runtime.access.builders import PATIENT_S, USERS, House
+from tests.unit.runtime.builders import until
 
-# ruff: noqa: F811 (the imported fixtures are arguments)
+pytestmark = pytest.mark.usefixtures("methods")
+
 
 LOGIN = [("authorization", basic("shop", "secret"))]
 WHO, PROBE, TALK = "/test.T/Who", "/test.T/Probe", "/test.T/Talk"

@@ -16,8 +16,7 @@ from kvnode.runtime.access.unauthenticated import (
     Ticket,
     Unauthenticated,
 )
-from tests.unit.runtime.builders import run
-from tests.unit.runtime.test_listener import until
+from tests.unit.runtime.builders import run, until
 
 
 class Port:

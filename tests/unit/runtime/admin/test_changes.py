@@ -18,8 +18,8 @@ from kvnode.core.ring.membership import RemoveNode, SetNode, SteerTransfers, Tra
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.runtime.admin.changes import ChangeCalls
 from kvproto import kv_pb2
+from tests.support.fakes.grpc_context import Aborted, FakeContext
 from tests.unit.core.builders import topology
-from tests.unit.runtime.admin.test_convergence import Aborted, Ended
 from tests.unit.runtime.builders import node
 
 ID = bytes(16)
@@ -36,13 +36,6 @@ class Members(Proposer):
     def submit(self, wish: Proposal) -> None:
         self.wishes.append(wish)
         asyncio.get_running_loop().call_soon(wish.done, self.outcome)
-
-
-class Call(Ended):
-    """A fake gRPC context without a deadline."""
-
-    def time_remaining(self) -> None:
-        return None
 
 
 class Desk:
@@ -62,7 +55,7 @@ class Desk:
         call = self.calls.unary()["ChangeTopology"]
 
         async def ask() -> bytes:
-            context: Any = Call()
+            context: Any = FakeContext()
             return await call(request.SerializeToString(), context)
 
         return kv_pb2.ChangeTopologyResponse.FromString(asyncio.run(ask())).epoch
@@ -164,7 +157,7 @@ def planned(served: Node) -> kv_pb2.TopologyPlan:
     change = kv_pb2.Change(remove_node=kv_pb2.NodeLeaves(node="n2"))
 
     async def ask() -> bytes:
-        context: Any = Call()
+        context: Any = FakeContext()
         request = kv_pb2.ChangeTopologyRequest(changes=[change])
         return await calls.unary()["PlanTopology"](request.SerializeToString(), context)
 

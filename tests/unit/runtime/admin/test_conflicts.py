@@ -20,6 +20,7 @@ from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.pump import Pump
 from kvnode.storage.port import Position
 from kvproto import kv_pb2
+from tests.support.fakes.grpc_context import Aborted, FakeContext
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
     WALL_MS,
@@ -31,7 +32,6 @@ from tests.unit.core.builders import (
     tombstone,
     version,
 )
-from tests.unit.runtime.admin.test_convergence import Aborted, Ended
 from tests.unit.runtime.builders import FakePost, node, run, turns, validator
 
 
@@ -235,7 +235,7 @@ def test_only_the_current_generation_of_a_keyspace_is_listed() -> None:
 )
 def test_invalid_state_or_page_token_is_rejected(request_: dict[str, Any]) -> None:
     data = kv_pb2.ListConflictsRequest(**request_).SerializeToString()
-    ended: Any = Ended()
+    ended: Any = FakeContext()
     with pytest.raises(Aborted) as refused:
         asyncio.run(Store().conflicts.answer(data, ended))
     assert refused.value.args[0] is grpc.StatusCode.INVALID_ARGUMENT
@@ -244,14 +244,14 @@ def test_invalid_state_or_page_token_is_rejected(request_: dict[str, Any]) -> No
 def test_a_request_is_answered_with_a_page() -> None:
     store = Store()
     store.open(b"k")
-    ended: Any = Ended()
+    ended: Any = FakeContext()
     data = asyncio.run(store.conflicts.answer(b"", ended))
     assert len(kv_pb2.ListConflictsResponse.FromString(data).conflicts) == 1
 
 
 def restore(store: Store, *conflicts: kv_pb2.Conflict) -> None:
     """Restore conflicts into a store, and check that the response waits for the sync."""
-    ended: Any = Ended()
+    ended: Any = FakeContext()
     request = kv_pb2.RestoreConflictsRequest(conflicts=conflicts)
 
     async def test() -> None:

@@ -3,53 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import grpc
 import pytest
 
-from kvnode.core.batch import WriteBatch
 from kvnode.core.handoff.hints import hint_key
 from kvnode.core.node import Node
 from kvnode.runtime.admin.convergence import ConvergenceCalls
 from kvproto import kv_pb2
-from tests.unit.core.builders import KEY, WALL_MS, record, version
+from tests.support.fakes.grpc_context import Aborted
+from tests.unit.core.builders import KEY, WALL_MS
+from tests.unit.runtime.admin.builders import _call, ask, keep
 from tests.unit.runtime.builders import node, validator
-
-STATE = record(version("a1"))
-
-
-class Aborted(Exception):
-    """The handler aborted the call."""
-
-
-class Ended:
-    """A fake gRPC context whose `abort` raises `Aborted`."""
-
-    async def abort(self, code: grpc.StatusCode, text: str) -> None:
-        raise Aborted(code, text)
 
 
 def care(served: Node) -> ConvergenceCalls:
     return ConvergenceCalls(served, validator(served.topology), node_id="n1")
-
-
-def ask(requested: ConvergenceCalls, method: str, request: Any, answer: Any) -> Any:
-    return answer.FromString(
-        asyncio.run(_call(requested, method, request.SerializeToString()))  # as gRPC would
-    )
-
-
-async def _call(requested: ConvergenceCalls, method: str, data: bytes) -> bytes:
-    ended: Any = Ended()
-    return await requested.unary()[method](data, ended)
-
-
-def keep(served: Node, owner: int, *, at_ms: int = WALL_MS) -> None:
-    """Store one hint for a replica."""
-    hints = served.hints
-    hints.begin({hint_key(owner, KEY): None}, frozenset(), WriteBatch(), at_ms)
-    hints.keep(owner, KEY, STATE, w=2)
 
 
 def test_hints_are_reported_per_target_node() -> None:

@@ -25,9 +25,10 @@ from kvproto import kv_pb2
 from kvproto.counter_writers import first_writer_id
 from kvproto.typed_keys import KeyType
 from tests.support.core.services import tick
+from tests.support.fakes.grpc_context import Aborted
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, tombstone, topology, version
-from tests.unit.runtime.admin.test_convergence import Aborted, ask, keep
+from tests.unit.runtime.admin.builders import ask, keep
 from tests.unit.runtime.builders import node, validator
 
 P = Partition(partition_of_key(KEY, 4))

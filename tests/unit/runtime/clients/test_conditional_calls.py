@@ -22,9 +22,9 @@ from kvproto.conditional import (
     Verdict,
     encode_result,
 )
-from tests.unit.runtime.builders import Site, run
-from tests.unit.runtime.clients.test_executor import ScriptedHost
-from tests.unit.runtime.clients.test_service import ALONE, Unary, auto_sync
+from tests.support.fakes.executor_host import ScriptedHost
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, run
+from tests.unit.runtime.clients.builders import Unary
 
 CALL = ConditionalCall("", b"k", ConditionalRequest(Action.PUT, Condition.ABSENT, b"v"))
 READ = ConditionalCall("", b"k", ConditionalRequest(Action.READ))

@@ -39,11 +39,10 @@ from kvproto.conditional import (
 from kvproto.conditional import ConditionalRequest as Request
 from kvproto.parts import Manifest
 from kvproto.traces import pack
+from tests.support.fakes.spans import Spans
 from tests.unit.core.builders import KEY, topology
-from tests.unit.runtime.builders import run, validator
-from tests.unit.runtime.clients.test_permits import JUDGE, calling
-from tests.unit.runtime.clients.test_pipeline import UnreadStream
-from tests.unit.runtime.test_tracing import HERE, Spans, propagated
+from tests.unit.runtime.builders import HERE, propagated, run, validator
+from tests.unit.runtime.clients.builders import JUDGE, UnreadStream, calling
 
 READ, PUT, DELETE, ADD = Action
 MANIFEST = Manifest(size=2 << 20, part_bytes=1 << 19, name=bytes(32))

@@ -7,64 +7,23 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.messages import ErrorCode, Failure, Outcome, PutResult
-from kvnode.core.ring.topology import Keyspace
+from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.users.rights import Right, Role, User
-from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal
 from kvnode.runtime.clients import executor
-from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import Caller, Read, ScanRequest, Write, WriteResult
-from kvnode.runtime.tracing import Tracing
 from kvproto.expiry import NEVER
+from tests.support.fakes.executor_host import ME, STORED, ScriptedHost
 from tests.support.headers import hlc_of_ms
-from tests.unit.core.builders import WALL_MS, topology
-from tests.unit.runtime.builders import Site, run, turns, validator
-from tests.unit.runtime.clients.test_permits import JUDGE
-from tests.unit.runtime.clients.test_service import ALONE, auto_sync
+from tests.unit.core.builders import WALL_MS
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, run, turns
+from tests.unit.runtime.clients.builders import JUDGE
 
-ME = Caller(ANYBODY, share="me")
-WITH_TTL = topology(keyspaces=[Keyspace(name="default"), Keyspace(name="cache", ttl_s=60)])
-STORED = PutResult(0, b"", (1,), 0, number=b"1")
 NEWER = hlc_of_ms(WALL_MS + 5_000)
-
-
-class ScriptedHost:
-    """Records the submitted writes, and answers each with the next result of a script."""
-
-    why_closed = ""
-
-    def __init__(self, *script: Any, checks=None) -> None:
-        self.script = list(script)
-        self.writes: list[Any] = []
-        self.open_sessions = 0
-        clock = HybridClock(max_skew_ms=60_000)
-        self.executor = Executor(
-            self, checks or validator(WITH_TTL), clock, Tracing(lambda _: None)
-        )
-
-    def open_batch(self, _batch):
-        self.open_sessions += 1
-        return 1
-
-    def begin(self, batch, _share, ops):
-        for write in ops.puts:
-            self.writes.append(write)
-            if (result := self.script.pop(0) if self.script else STORED) is not None:
-                batch.push([result._replace(id=write.id)])
-
-    def forget(self, _session) -> None:
-        self.open_sessions -= 1
-
-    def fail(self, exc) -> None:
-        raise exc
-
-    def execute(self, *requests, caller=ME, **options):
-        return asyncio.run(self.executor.execute(requests, caller, **options))
 
 
 @pytest.fixture(autouse=True)

@@ -10,9 +10,9 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.clients.list_stream import CONCURRENT_PAGES
 from kvproto import kv_pb2
 from kvproto.traces import inject
+from tests.support.fakes.spans import Spans
 from tests.unit.core.builders import topology
-from tests.unit.runtime.builders import Site, Talk, run, turns
-from tests.unit.runtime.test_tracing import HERE, Spans
+from tests.unit.runtime.builders import HERE, Site, Talk, run, turns
 
 ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
 

@@ -19,12 +19,8 @@ from kvproto import kv_pb2
 from kvproto.expiry import NEVER
 from tests.support.core.list_pages import encode_page, list_of
 from tests.unit.core.builders import WALL_MS, generations_of_carts, record, tombstone, version
-from tests.unit.runtime.builders import Site, run, validator
-from tests.unit.runtime.clients.test_service import ALONE, auto_sync
-
-
-def asked(**fields: Any) -> ClientList:
-    return list_of(validator(), kv_pb2.ListRequest(**fields), 1_000)
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, run, validator
+from tests.unit.runtime.clients.scans import asked
 
 
 def cursor(request: ClientList, place: bytes) -> bytes:

@@ -2,41 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
-
 import pytest
 
-from kvnode.core.messages import ErrorCode, Instant
-from kvnode.core.settings import Limits
-from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.access.principals import CALLER, Principal
+from kvnode.core.messages import ErrorCode
 from kvnode.runtime.clients.request_codec import (
     decode_digests,
     decode_gets,
     decode_puts,
 )
-from kvnode.runtime.clients.rights.permits import AuthorizingValidator
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from tests.support.core.list_pages import list_of
-from tests.unit.core.ring.test_changes import born
-
-ADA = User(name="ada", rights=(Right(Role.READ, "default", b"a:"),))
-KNOWN = replace(born(), users=(ADA,))
-JUDGE = AuthorizingValidator(
-    lambda: KNOWN, Limits(), cluster_key=bytes(32), now_us=lambda: Instant(0)
-)
-
-
-@contextmanager
-def calling(user: User | None = ADA) -> Iterator[None]:
-    here = CALLER.set(Principal("ada", find=lambda: user))
-    try:
-        yield
-    finally:
-        CALLER.reset(here)
+from tests.unit.runtime.clients.builders import JUDGE, KNOWN, calling
 
 
 def test_each_operation_of_a_frame_is_authorized_separately():

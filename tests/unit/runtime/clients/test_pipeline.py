@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import math
 import os
-from collections.abc import Sequence
 from typing import Any
 
 import grpc
@@ -16,19 +13,14 @@ from kvnode.core.messages import (
     ErrorCode,
     Failure,
     GetResult,
-    Result,
-    SessionId,
     SiblingReport,
 )
-from kvnode.core.settings import Limits
 from kvnode.core.versions.resolve import Confidence
-from kvnode.runtime.clients.latencies import Latencies
-from kvnode.runtime.clients.pipeline import ClientStream
 from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.pump import now_us
 from kvproto import kv_pb2
-from tests.unit.runtime.builders import Site, Talk, run, turns
-from tests.unit.runtime.clients.test_service import ALONE, asked, auto_sync, frame, next_response
+from tests.unit.runtime.builders import ALONE, Site, Talk, auto_sync, run, turns
+from tests.unit.runtime.clients.builders import UnreadStream, asked, frame, next_response
 
 LARGE = bytes(100_000)
 
@@ -242,41 +234,6 @@ def test_bulk_stream_that_ends_with_unsent_responses_ends_the_main_stream() -> N
             assert site.clients._pairs.streams == {}
 
     run(test)
-
-
-class UnreadStream:
-    """A client stream whose responses stay queued until `read` is called."""
-
-    def __init__(
-        self,
-        *,
-        requests: MemoryBudget | None = None,
-        answers: MemoryBudget | None = None,
-        **limits: Any,
-    ) -> None:
-        self.received: list[Result] = []
-        self.frames = 0
-        self.stream = ClientStream(
-            SessionId(1),
-            self._encode,
-            Limits(**limits),
-            waiting=lambda _: 0,
-            requests=requests or MemoryBudget(math.inf),
-            responses=answers or MemoryBudget(math.inf),
-            latencies=Latencies(),
-        )
-
-    async def read(self) -> None:
-        reading = asyncio.create_task(self.stream.outgoing.run(self._write))
-        await turns()
-        reading.cancel()
-
-    def _encode(self, _: ClientStream, results: Sequence[Result]) -> bytes:
-        self.received += results
-        return b""
-
-    async def _write(self, _: bytes) -> None:
-        self.frames += 1
 
 
 def large(number: int) -> GetResult:

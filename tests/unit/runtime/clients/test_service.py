@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import suppress
 from typing import Any
 
@@ -20,81 +19,18 @@ from kvnode.core.messages import (
     SessionId,
     SiblingReport,
 )
-from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.clients.pipeline import ClientStream, payload
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
-from kvnode.storage.port import Position
 from kvproto import kv_pb2
-from tests.unit.core.builders import topology
-from tests.unit.runtime.builders import Site, Talk, run, turns
-
-ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
-
-
-def frame(*, gets: int = 0, puts: int = 0, value: bytes = b"v", epoch: int = 1) -> Any:
-    """Return a frame of reads (ids 1 and up) and writes (ids 101 and up)."""
-    request = kv_pb2.PipelineRequest(format=1, epoch=epoch)
-    request.gets.id.extend(range(1, gets + 1))
-    request.gets.key.extend(b"k%d" % number for number in range(gets))
-    request.gets.timeout_ms.extend([5_000] * gets)
-    request.puts.id.extend(range(101, 101 + puts))
-    request.puts.key.extend(b"k%d" % number for number in range(puts))
-    request.puts.value.extend([value] * puts)
-    request.puts.write_id.extend(os.urandom(16) for _ in range(puts))
-    request.puts.timestamp.extend(wall_ms() << 16 | number for number in range(1, puts + 1))
-    request.puts.timeout_ms.extend([5_000] * puts)
-    return request
-
-
-async def next_response(talk: Talk) -> kv_pb2.PipelineResponse:
-    return kv_pb2.PipelineResponse.FromString(await talk.receive())
-
-
-async def asked(talk: Talk, request: Any) -> kv_pb2.PipelineResponse:
-    await talk.send(request)
-    return await next_response(talk)
-
-
-def auto_sync(site: Site) -> None:
-    """Sync the store whenever the pump requests it, including for earlier requests.
-
-    A single `site.sync()` may come too soon, because a large value first passes through a thread.
-    """
-
-    def sync(_: Position) -> None:
-        asyncio.get_running_loop().call_soon(site.sync)
-
-    site.pump._request_sync = sync
-    if site.syncs:
-        site.sync()
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, run, turns
+from tests.unit.runtime.clients.builders import Unary, asked, frame, next_response
 
 
 def stream_of(site: Site) -> ClientStream:
     (stream,) = site.clients._sessions.values()
     assert isinstance(stream, ClientStream)
     return stream
-
-
-class Unary:
-    """Unary calls of one client."""
-
-    def __init__(self, site: Site) -> None:
-        self._channel = site.channel()
-
-    async def call(self, method: str, request: Any, within_s: float = 10) -> Any:
-        data = request if isinstance(request, bytes) else request.SerializeToString()
-        call: Any = self._channel.unary_unary(f"/kvnode.v1.KV/{method}")
-        kind = kv_pb2.GetResponse if method == "Get" else kv_pb2.PutResponse
-        return kind.FromString(await call(data, timeout=within_s))
-
-    async def refused(self, method: str, request: Any) -> tuple[grpc.StatusCode, kv_pb2.Failure]:
-        """Make a call that must fail; return its status and the failure in its trailer."""
-        with pytest.raises(grpc.aio.AioRpcError) as failed:
-            await self.call(method, request)
-        trailer = dict(failed.value.trailing_metadata() or ())
-        found = trailer.get("kvnode-failure-bin", b"")
-        return failed.value.code(), kv_pb2.Failure.FromString(found)
 
 
 def test_reads_and_writes_of_a_frame_are_answered() -> None:

@@ -12,9 +12,10 @@ from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.runtime.pump import wall_ms
 from kvproto import kv_pb2
+from tests.support.fakes.grpc_context import FakeContext
 from tests.unit.core.builders import topology
-from tests.unit.runtime.builders import Site, run, turns
-from tests.unit.runtime.clients.test_service import ALONE, Unary, asked, auto_sync, frame
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, run, turns
+from tests.unit.runtime.clients.builders import Unary, asked, frame
 
 ENTRY = kv_pb2.Entry(collection=b"room", key=b"k")
 
@@ -175,26 +176,13 @@ def test_a_caller_that_gives_up_leaves_nothing_behind() -> None:
     run(test)
 
 
-class Late:
-    """The context of a call whose deadline has passed."""
-
-    def __init__(self, left_s: float) -> None:
-        self._left_s = left_s
-
-    def time_remaining(self) -> float:
-        return self._left_s
-
-    async def abort(self, code: grpc.StatusCode, text: str, **_: Any) -> None:
-        raise grpc.aio.AbortError(code, text)
-
-
 @pytest.mark.parametrize("left_s", [0.0, -1.0, 0.0009])
 @pytest.mark.parametrize("method", ["Get", "Put", "Delete"])
 def test_a_call_that_comes_after_its_deadline_is_never_begun(method: str, left_s: float) -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             with pytest.raises(grpc.aio.AbortError, match="the deadline has passed"):
-                await site.clients._unary.methods()[method](b"", Late(left_s))
+                await site.clients._unary.methods()[method](b"", FakeContext(left_s))
             assert site.clients.operations == 0
 
     run(test)

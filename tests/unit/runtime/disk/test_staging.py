@@ -12,15 +12,15 @@ from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
+from kvnode.core.replica.replica import Replica
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, has_large
 from kvnode.storage.port import StorageFenced
 from tests.support.fakes.memory_engine import MemoryEngine
-from tests.unit.core.builders import KEY, NOW, put, record, replica_write, version
-from tests.unit.core.replica.test_replica import Owner
-from tests.unit.runtime.builders import run, turns
+from tests.unit.core.builders import KEY, NOW, WALL_MS, put, record, replica_write, version
+from tests.unit.runtime.builders import node, run, turns
 
 LARGE = b"v" * STAGED_FROM
 SESSION = SessionId(1)
@@ -28,6 +28,12 @@ SESSION = SessionId(1)
 
 def unexpected(error: BaseException) -> None:
     raise AssertionError(error)
+
+
+def empty_replica() -> Replica:
+    replica = node().replica
+    replica.begin({KEY: None}, set(), WALL_MS)
+    return replica
 
 
 def sent(value: bytes = LARGE) -> ReplicaWrite:
@@ -38,16 +44,15 @@ def test_staged_bytes_are_the_tail_of_the_stored_record() -> None:
     """This holds at the coordinator, and at the other replicas, which add their votes."""
     owned = PrefetchKeys([KEY], [], [])
     ((family, key, end),) = ends_of(ClientOps(SESSION, (), [put(value=LARGE)]), owned)
-    owner = Owner()
-    owner.coordinate(value=LARGE)
+    replica = empty_replica()
+    replica.coordinate(put(value=LARGE), NOW)
     assert (family, key) == (Family.RECORDS, KEY)
-    assert owner.replica.held(KEY).endswith(end)
+    assert replica.held(KEY).endswith(end)
     ((family, key, end),) = ends_of(PeerRequests(1, writes=[sent()]), owned)
-    owner = Owner()
-    owner.begin()
-    owner.replica.on_write(sent(), NOW)
+    replica = empty_replica()
+    replica.on_write(sent(), NOW)
     assert (family, key) == (Family.RECORDS, KEY)
-    assert owner.replica.held(KEY).endswith(end)
+    assert replica.held(KEY).endswith(end)
     assert len(end) >= len(LARGE)
 
 

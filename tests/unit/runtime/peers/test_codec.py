@@ -25,19 +25,9 @@ from kvnode.core.messages import (
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvproto import peer_pb2
-from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import KEY, NOW, at, context, put
 from tests.unit.runtime.builders import validator
-
-HEADER = Header(b"c" * 16, 3, 99)
-
-
-def codec(now: Instant = NOW) -> PeerCodec:
-    return PeerCodec(validator(now=now), lambda: now)
-
-
-def sent(*messages: PeerMessage, now: Instant = NOW) -> peer_pb2.PeerFrame:
-    return parse_frame(codec(now).encode(new_frame(HEADER), messages))
+from tests.unit.runtime.peers.builders import codec, sent
 
 
 def write(number: int = 1, **changes: Any) -> ReplicaWrite:

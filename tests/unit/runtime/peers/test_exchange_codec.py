@@ -33,7 +33,7 @@ from kvnode.runtime.peers.exchange_codec import (
     payload,
 )
 from kvproto import peer_pb2
-from tests.unit.runtime.peers.test_codec import codec, sent
+from tests.unit.runtime.peers.builders import codec, sent
 
 P, Q, TOP = Partition(3), Partition(65_535), (1 << 64) - 1
 KEYS = tuple(sorted(encode_key("default", name) for name in (b"a", b"\x00", b"c")))

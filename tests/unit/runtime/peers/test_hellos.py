@@ -22,7 +22,8 @@ from kvproto.status import Code, StreamEnded
 from tests.support.headers import new_frame
 from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run
-from tests.unit.runtime.peers.test_links import PEER_INCARNATION, OtherNode, Rig, pair, read
+from tests.unit.runtime.peers.builders import PEER_INCARNATION
+from tests.unit.runtime.peers.link_rig import OtherNode, Rig, pair, read
 
 
 def test_backoff_is_cut_short_once_the_node_has_joined(

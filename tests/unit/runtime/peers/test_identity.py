@@ -12,7 +12,7 @@ import pytest
 from kvnode.core.batch import Family
 from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.messages import TopologyChanged
-from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId, Topology
+from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, level_of
 from kvnode.runtime.peers.incarnations import Incarnation
@@ -21,17 +21,10 @@ from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
 from kvproto import kv_pb2, peer_pb2
 from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.pump import FakePump
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node, run, turns
-
-
-def start(
-    engine: MemoryEngine, incarnation: int = 11, *, name: str = "n1", **how: Any
-) -> NodeIdentity:
-    """Start an incarnation of a node, n1 by default, on a store."""
-    identity = NodeIdentity(node(number=int(name[1:])), NodeId(name), engine, incarnation, **how)
-    identity.start_incarnation()
-    return identity
+from tests.unit.runtime.peers.builders import newer, start
 
 
 def is_proven(identity: NodeIdentity) -> bool:
@@ -215,7 +208,7 @@ def test_rejected_incarnation_restores_its_start_number_and_stops() -> None:
     """Otherwise a copy that a supervisor keeps restarting would overtake the original."""
     engine = MemoryEngine()
     for life in (11, 12, 13, 14):
-        identity, pump = start(engine, life), Submitted()
+        identity, pump = start(engine, life), FakePump()
         identity.pump = pump
         assert identity.start_number == 1
         identity.on_rejected_permanently("n1 is held by another")
@@ -226,7 +219,7 @@ def test_rejected_incarnation_restores_its_start_number_and_stops() -> None:
 
 
 def test_rejection_reports_a_start_number_that_could_not_be_restored() -> None:
-    engine, pump = MemoryEngine(), Submitted()
+    engine, pump = MemoryEngine(), FakePump()
     identity = start(engine)
     identity.pump = pump
     engine.faults.is_full = True
@@ -272,23 +265,6 @@ def test_peer_incarnation_is_stored_once_the_store_accepts_writes(fault: str) ->
     run(test)
 
 
-class Submitted:
-    """A fake pump that records events and failures."""
-
-    def __init__(self) -> None:
-        self.events: list[Any] = []
-        self.submit = self.events.append
-        self.failures: list[BaseException] = []
-        self.fail = self.failures.append
-
-
-def newer(epochs: int = 1) -> Topology:
-    value = topology()
-    for _ in range(epochs):
-        value = value.with_members(value.members)
-    return value
-
-
 def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFrame:
     frame = identity.begin_frame(with_topology=False)
     frame.topology.CopyFrom(message)
@@ -296,7 +272,7 @@ def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFra
 
 
 def test_newer_topology_is_stored_durably_and_applied() -> None:
-    engine, pump = MemoryEngine(), Submitted()
+    engine, pump = MemoryEngine(), FakePump()
     identity = start(engine)
     followed: list[int] = []
     identity.pump = pump
@@ -304,7 +280,7 @@ def test_newer_topology_is_stored_durably_and_applied() -> None:
     identity.take(framed(encode_topology(newer(2)), identity))
     assert identity.topology == newer(2)
     assert followed == [3]
-    assert pump.events == [TopologyChanged(newer(2))]
+    assert pump.all == [TopologyChanged(newer(2))]
     engine.crash()
     (stored,) = engine.multi_get(Family.META, [TOPOLOGY])
     assert stored == encode_topology(newer(2)).SerializeToString()
@@ -378,7 +354,7 @@ def new(name: str = "n1", **how: Any) -> NodeIdentity:
     planned = node(replace(topology(), epoch=PLANNED_EPOCH), number=int(name[1:]))
     identity = NodeIdentity(planned, NodeId(name), MemoryEngine(), int(name[1:]), **how)
     identity.start_incarnation()
-    identity.pump = Submitted()
+    identity.pump = FakePump()
     return identity
 
 

@@ -14,8 +14,8 @@ from kvnode.runtime.peers.publications import BATCH_BYTES, Publication, decode_p
 from kvproto import peer_pb2
 from tests.support.headers import new_frame
 from tests.unit.runtime.builders import Site, run
-from tests.unit.runtime.peers.test_links import Rig, write
-from tests.unit.runtime.peers.test_service import frame, linked, next_response
+from tests.unit.runtime.peers.builders import frame, linked, next_response
+from tests.unit.runtime.peers.link_rig import Rig, write
 
 PATIENT = {"silence_ms": 60_000}
 

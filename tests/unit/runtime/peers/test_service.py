@@ -28,30 +28,9 @@ from kvnode.runtime.pump import now_us
 from kvnode.runtime.topology_codec import digest_of_owners, encode_topology
 from kvnode.storage.port import Position, StorageFull
 from kvproto import peer_pb2
-from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import KEY, put, record, replica_write, topology, version
 from tests.unit.runtime.builders import Site, Talk, run, turns, validator
-
-PEER_INCARNATION = 22
-
-
-def frame(epoch: int = 1, cluster: bytes = b"c" * 16) -> peer_pb2.PeerFrame:
-    return new_frame(Header(cluster, epoch, 0))
-
-
-def hello(
-    node: str = "n2",
-    incarnation: int = PEER_INCARNATION,
-    start: int = 1,
-    epoch: int = 1,
-    **reported: Any,
-) -> Any:
-    first = frame(epoch)
-    reported = {"votes": True, **reported}
-    first.hello.CopyFrom(
-        peer_pb2.Hello(node=node, incarnation=incarnation, start_number=start, **reported)
-    )
-    return first
+from tests.unit.runtime.peers.builders import PEER_INCARNATION, frame, hello, linked, next_response
 
 
 def requests(*messages: PeerMessage, epoch: int = 1) -> bytes:
@@ -61,22 +40,6 @@ def requests(*messages: PeerMessage, epoch: int = 1) -> bytes:
 def read(number: int, **changes: Any) -> ReplicaRead:
     deadline = Instant(now_us() + 5_000_000)
     return ReplicaRead(number, KEY, deadline, b"")._replace(**changes)
-
-
-async def next_response(talk: Talk) -> peer_pb2.PeerFrame:
-    return peer_pb2.PeerFrame.FromString(await talk.receive())
-
-
-async def linked(site: Site, kind: str = "Link", **changes: Any) -> Talk:
-    """Open a stream and say hello on it."""
-    before = site.peers._streams.get((2, kind))
-    talk = site.open(f"Peer/{kind}")
-    await talk.send(hello(**changes))
-    answer = await next_response(talk)
-    assert not answer.hello.refused, answer.hello.reason
-    while site.peers._streams.get((2, kind)) is before:
-        await turns()
-    return talk
 
 
 async def asked(talk: Talk, *messages: PeerMessage, epoch: int = 1) -> peer_pb2.PeerFrame:

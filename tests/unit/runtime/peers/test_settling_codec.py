@@ -29,7 +29,7 @@ from kvnode.runtime.peers.settling_codec import (
     encode_settle_responses,
 )
 from kvproto import peer_pb2
-from tests.unit.runtime.peers.test_codec import codec, sent
+from tests.unit.runtime.peers.builders import codec, sent
 
 TOP = (1 << 64) - 1
 KEY = encode_key("default", b"\x00k")

@@ -1,0 +1,36 @@
+"""A fake of the pump, for testing the components that submit events to it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from kvnode.core.messages import Event
+from kvnode.runtime.clock import LoopClock
+from kvnode.runtime.tracing import Tracing
+
+
+class FakePump:
+    """A fake pump that records the submitted events."""
+
+    def __init__(self) -> None:
+        self.clock = LoopClock()
+        self.failures: list[BaseException] = []
+        self.fail = self.failures.append
+        self.tracing = Tracing(lambda _: None)
+        self.all: list[Event] = []
+        self._news: asyncio.Queue[Event] = asyncio.Queue()
+
+    def submit(self, event: Event) -> None:
+        self.all.append(event)
+        self._news.put_nowait(event)
+
+    async def next(self, kind: type) -> Any:
+        """Return the next event of a kind."""
+        while True:
+            event = await self._news.get()
+            if isinstance(event, kind):
+                return event
+
+    def of(self, kind: type) -> list[Any]:
+        return [event for event in self.all if isinstance(event, kind)]
