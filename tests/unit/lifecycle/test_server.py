@@ -81,58 +81,46 @@ def test_node_starved_of_cpu_spaces_out_its_turns_and_keeps_serving(tmp_path, mo
     run(test)
 
 
-def test_a_node_serves_and_a_clean_stop_leaves_everything_on_the_disk(tmp_path: Path) -> None:
-    async def test() -> None:
-        cluster = Cluster(tmp_path, 1)
-        async with cluster.node() as node:
-            assert list((await put(node, b"k", b"v")).acked_by) == ["n1"]
-        assert (tmp_path / "n1" / "clean-stop").exists()
-        async with cluster.node() as node:
-            assert node.server.readiness.state == "up"
+async def test_a_node_serves_and_a_clean_stop_leaves_everything_on_the_disk(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1)
+    async with cluster.node() as node:
+        assert list((await put(node, b"k", b"v")).acked_by) == ["n1"]
+    assert (tmp_path / "n1" / "clean-stop").exists()
+    async with cluster.node() as node:
+        assert node.server.readiness.state == "up"
+        assert (await get(node, b"k")).value == b"v"
+        assert node.server.identity.start_number == 2
+
+
+async def test_nodes_find_one_another_and_replicate(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 3).linked() as nodes:
+        await put(nodes[0], b"k", b"v")
+        for node in nodes:
             assert (await get(node, b"k")).value == b"v"
-            assert node.server.identity.start_number == 2
-
-    run(test)
 
 
-def test_nodes_find_one_another_and_replicate(tmp_path: Path) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 3).linked() as nodes:
-            await put(nodes[0], b"k", b"v")
-            for node in nodes:
-                assert (await get(node, b"k")).value == b"v"
-
-    run(test)
+async def test_large_values_pass_between_nodes(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 2).linked() as (one, two):
+        await put(one, b"k", bytes(1 << 20))
+        assert (await get(two, b"k")).value == bytes(1 << 20)
 
 
-def test_large_values_pass_between_nodes(tmp_path: Path) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 2).linked() as (one, two):
-            await put(one, b"k", bytes(1 << 20))
-            assert (await get(two, b"k")).value == bytes(1 << 20)
-
-    run(test)
-
-
-def test_grpc_health_reports_the_node_and_each_service(tmp_path: Path) -> None:
-    async def test() -> None:
-        cluster = Cluster(tmp_path, 2)
-        starting = Node(cluster, 1, host="127.0.0.1")
-        task = asyncio.create_task(starting.live())
-        waits = health_pb2.HealthCheckResponse.NOT_SERVING
-        async with grpc.aio.insecure_channel(starting.address) as channel:
-            check: Any = channel.unary_unary("/grpc.health.v1.Health/Check")
-            answer = await check(b"", wait_for_ready=True, timeout=10)
-        assert health_pb2.HealthCheckResponse.FromString(answer).status == waits
-        async with cluster.node(2):
-            await starting.ready()
-            for name in ("", "kvnode.v1.KV", "kvnode.v1.Cluster", "kvnode.v1.Peer"):
-                status = await health(starting, name)
-                assert status == health_pb2.HealthCheckResponse.SERVING
-            starting.stop.set()
-            await task
-
-    run(test)
+async def test_grpc_health_reports_the_node_and_each_service(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 2)
+    starting = Node(cluster, 1, host="127.0.0.1")
+    task = asyncio.create_task(starting.live())
+    waits = health_pb2.HealthCheckResponse.NOT_SERVING
+    async with grpc.aio.insecure_channel(starting.address) as channel:
+        check: Any = channel.unary_unary("/grpc.health.v1.Health/Check")
+        answer = await check(b"", wait_for_ready=True, timeout=10)
+    assert health_pb2.HealthCheckResponse.FromString(answer).status == waits
+    async with cluster.node(2):
+        await starting.ready()
+        for name in ("", "kvnode.v1.KV", "kvnode.v1.Cluster", "kvnode.v1.Peer"):
+            status = await health(starting, name)
+            assert status == health_pb2.HealthCheckResponse.SERVING
+        starting.stop.set()
+        await task
 
 
 async def until(is_so: Callable[[], bool]) -> None:
@@ -169,21 +157,18 @@ async def wrong_clock(node: Node) -> AsyncIterator[str]:
 
 
 @pytest.mark.parametrize("trouble", [full_disk, wrong_clock])
-def test_unready_node_reports_it_in_health_probes_metrics_and_status(
+async def test_unready_node_reports_it_in_health_probes_metrics_and_status(
     tmp_path: Path, trouble: Callable[[Node], AbstractAsyncContextManager[str]]
 ) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 1).node() as node:
-            async with trouble(node) as words:
-                assert await health(node) == health_pb2.HealthCheckResponse.NOT_SERVING
-                assert words in await page(node, "/ready")
-                assert "200 OK" in await page(node, "/live")
-                assert "kvnode_up 0.0" in await page(node, "/metrics")
-                status = node.server._cluster.status()
-                assert (status.state, words in status.why) == ("refusing", True)
-            assert await health(node) == health_pb2.HealthCheckResponse.SERVING
-
-    run(test)
+    async with Cluster(tmp_path, 1).node() as node:
+        async with trouble(node) as words:
+            assert await health(node) == health_pb2.HealthCheckResponse.NOT_SERVING
+            assert words in await page(node, "/ready")
+            assert "200 OK" in await page(node, "/live")
+            assert "kvnode_up 0.0" in await page(node, "/metrics")
+            status = node.server._cluster.status()
+            assert (status.state, words in status.why) == ("refusing", True)
+        assert await health(node) == health_pb2.HealthCheckResponse.SERVING
 
 
 def test_node_is_live_but_not_ready_while_it_rebuilds_its_store(
@@ -217,40 +202,31 @@ def test_node_is_live_but_not_ready_while_it_rebuilds_its_store(
     ]
 
 
-def test_http_port_serves_probes_and_metrics(tmp_path: Path) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 1).node() as node:
-            assert "200 OK" in await page(node, "/live")
-            assert "200 OK" in await page(node, "/ready")
-            text = await page(node, "/metrics")
-            assert "kvnode_up 1.0" in text
-            assert "kvnode_alarms_total 0.0" in text
-
-    run(test)
+async def test_http_port_serves_probes_and_metrics(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1).node() as node:
+        assert "200 OK" in await page(node, "/live")
+        assert "200 OK" in await page(node, "/ready")
+        text = await page(node, "/metrics")
+        assert "kvnode_up 1.0" in text
+        assert "kvnode_alarms_total 0.0" in text
 
 
-def test_node_with_a_late_pump_is_not_ready_and_gives_the_reason(
+async def test_node_with_a_late_pump_is_not_ready_and_gives_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 1).node() as node:
-            monkeypatch.setattr(Pump, "why_late", "the disk gives nothing")
-            reported = await page(node, "/ready")
-            assert "503" in reported
-            assert "the disk gives nothing" in reported
-            assert node.server._cluster.status().state == "refusing"
-
-    run(test)
+    async with Cluster(tmp_path, 1).node() as node:
+        monkeypatch.setattr(Pump, "why_late", "the disk gives nothing")
+        reported = await page(node, "/ready")
+        assert "503" in reported
+        assert "the disk gives nothing" in reported
+        assert node.server._cluster.status().state == "refusing"
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="this machine has no IPv6")
-def test_a_node_listens_on_an_ipv6_address(tmp_path: Path) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 1).node(host="[::1]") as node:
-            await put(node, b"k", b"v")
-            assert "200 OK" in await page(node, "/ready")
-
-    run(test)
+async def test_a_node_listens_on_an_ipv6_address(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1).node(host="[::1]") as node:
+        await put(node, b"k", b"v")
+        assert "200 OK" in await page(node, "/ready")
 
 
 def refusal(error: BaseException) -> str:
@@ -260,139 +236,118 @@ def refusal(error: BaseException) -> str:
     return str(error)
 
 
-def test_a_port_in_use_is_named_and_the_store_is_left_clean(tmp_path: Path) -> None:
-    async def test() -> None:
-        cluster = Cluster(tmp_path, 1)
-        async with cluster.node():
-            pass
-        with socket.socket() as taken:
-            taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            taken.bind(("127.0.0.1", cluster.base))
-            taken.listen()
-            with pytest.raises(ExceptionGroup) as failed:
-                await Node(cluster, 1, host="127.0.0.1").live()
-        text = refusal(failed.value)
-        assert f"127.0.0.1:{cluster.base}" in text
-        assert "cannot listen on" in text
-        assert (tmp_path / "n1" / "clean-stop").exists()
-        async with cluster.node() as node:
-            assert node.server.readiness.state == "up"
-
-    run(test)
+async def test_a_port_in_use_is_named_and_the_store_is_left_clean(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1)
+    async with cluster.node():
+        pass
+    with socket.socket() as taken:
+        taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        taken.bind(("127.0.0.1", cluster.base))
+        taken.listen()
+        with pytest.raises(ExceptionGroup) as failed:
+            await Node(cluster, 1, host="127.0.0.1").live()
+    text = refusal(failed.value)
+    assert f"127.0.0.1:{cluster.base}" in text
+    assert "cannot listen on" in text
+    assert (tmp_path / "n1" / "clean-stop").exists()
+    async with cluster.node() as node:
+        assert node.server.readiness.state == "up"
 
 
-def test_a_stopping_node_finishes_what_is_in_flight(tmp_path: Path) -> None:
-    async def test() -> None:
-        cluster = Cluster(tmp_path, 3)
-        async with cluster.linked() as (one, *_):
-            writes = [asyncio.create_task(put(one, b"k%d" % i, b"v")) for i in range(50)]
-            while not one.server.node.coordinator.in_flight:
-                await turns()
-            one.stop.set()
-            done = await asyncio.gather(*writes, return_exceptions=True)
-        acked = [at for at, each in enumerate(done) if isinstance(each, kv_pb2.PutResponse)]
-        failed = [each for each in done if isinstance(each, grpc.aio.AioRpcError)]
-        assert acked
-        assert len(acked) + len(failed) == 50
-        # Calls that gRPC had not dispatched yet are cancelled. They never started either.
-        refused = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
-        assert {each.code() for each in failed} <= refused
-        async with cluster.linked() as (one, *_):
-            for at in acked:
-                assert (await get(one, b"k%d" % at)).value == b"v"
-
-    run(test)
+async def test_a_stopping_node_finishes_what_is_in_flight(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3)
+    async with cluster.linked() as (one, *_):
+        writes = [asyncio.create_task(put(one, b"k%d" % i, b"v")) for i in range(50)]
+        while not one.server.node.coordinator.in_flight:
+            await turns()
+        one.stop.set()
+        done = await asyncio.gather(*writes, return_exceptions=True)
+    acked = [at for at, each in enumerate(done) if isinstance(each, kv_pb2.PutResponse)]
+    failed = [each for each in done if isinstance(each, grpc.aio.AioRpcError)]
+    assert acked
+    assert len(acked) + len(failed) == 50
+    # Calls that gRPC had not dispatched yet are cancelled. They never started either.
+    refused = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
+    assert {each.code() for each in failed} <= refused
+    async with cluster.linked() as (one, *_):
+        for at in acked:
+            assert (await get(one, b"k%d" % at)).value == b"v"
 
 
-def test_a_storage_thread_that_fails_ends_the_node_and_leaves_no_clean_mark(
+async def test_a_storage_thread_that_fails_ends_the_node_and_leaves_no_clean_mark(
     tmp_path: Path,
 ) -> None:
-    async def test() -> None:
-        cluster = Cluster(tmp_path, 1)
-        node = Node(cluster, 1, host="127.0.0.1")
-        task = asyncio.create_task(node.live())
-        await node.ready()
-        engine = node.server._engine
+    cluster = Cluster(tmp_path, 1)
+    node = Node(cluster, 1, host="127.0.0.1")
+    task = asyncio.create_task(node.live())
+    await node.ready()
+    engine = node.server._engine
 
-        def fail() -> Any:
-            engine.fenced = "injected"
-            raise StorageFenced("injected")
+    def fail() -> Any:
+        engine.fenced = "injected"
+        raise StorageFenced("injected")
 
-        engine.flush = fail  # type: ignore[method-assign]
-        writing = asyncio.create_task(put(node, b"k", b"v"))
-        with pytest.raises(ExceptionGroup) as failed:
-            await task
-        writing.cancel()
-        assert failed.group_contains(StorageFenced)
-        assert not (tmp_path / "n1" / "clean-stop").exists()
-        engine.close(clean=False)
-
-    run(test)
+    engine.flush = fail  # type: ignore[method-assign]
+    writing = asyncio.create_task(put(node, b"k", b"v"))
+    with pytest.raises(ExceptionGroup) as failed:
+        await task
+    writing.cancel()
+    assert failed.group_contains(StorageFenced)
+    assert not (tmp_path / "n1" / "clean-stop").exists()
+    engine.close(clean=False)
 
 
-def test_process_pause_ends_client_streams(tmp_path: Path) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 1).node() as node:
-            async with grpc.aio.insecure_channel(node.address) as channel:
-                opened: Any = channel.stream_stream("/kvnode.v1.KV/Pipeline")
-                pipeline = opened()
-                frame = kv_pb2.PipelineRequest(format=1)
-                frame.gets.id.append(1)
-                frame.gets.key.append(b"k")
-                await pipeline.write(frame.SerializeToString())
-                assert await pipeline.read()
-                node.server._watchdog._last -= 60
-                node.server._watchdog.beat()
-                assert await pipeline.read() is grpc.aio.EOF
-            assert not (await get(node, b"k")).found
-
-    run(test)
+async def test_process_pause_ends_client_streams(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1).node() as node:
+        async with grpc.aio.insecure_channel(node.address) as channel:
+            opened: Any = channel.stream_stream("/kvnode.v1.KV/Pipeline")
+            pipeline = opened()
+            frame = kv_pb2.PipelineRequest(format=1)
+            frame.gets.id.append(1)
+            frame.gets.key.append(b"k")
+            await pipeline.write(frame.SerializeToString())
+            assert await pipeline.read()
+            node.server._watchdog._last -= 60
+            node.server._watchdog.beat()
+            assert await pipeline.read() is grpc.aio.EOF
+        assert not (await get(node, b"k")).found
 
 
-def test_installed_topology_survives_a_restart(tmp_path: Path) -> None:
-    async def test() -> None:
-        cluster = Cluster(tmp_path, 1)
-        async with cluster.node() as node:
-            known = node.server.node.topology
-            newer = known.with_members(known.members)
-            node.server.identity.install(encode_topology(newer))
-            assert node.server.node.topology.epoch == 2
-        async with cluster.node() as node:
-            assert node.server.node.topology == newer
-        reader = open_read_only(tmp_path / "n1" / "store")
-        assert reader.multi_get(Family.META, [TOPOLOGY]) == [
-            encode_topology(newer).SerializeToString()
-        ]
-        reader.close()
-
-    run(test)
+async def test_installed_topology_survives_a_restart(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1)
+    async with cluster.node() as node:
+        known = node.server.node.topology
+        newer = known.with_members(known.members)
+        node.server.identity.install(encode_topology(newer))
+        assert node.server.node.topology.epoch == 2
+    async with cluster.node() as node:
+        assert node.server.node.topology == newer
+    reader = open_read_only(tmp_path / "n1" / "store")
+    assert reader.multi_get(Family.META, [TOPOLOGY]) == [encode_topology(newer).SerializeToString()]
+    reader.close()
 
 
 @pytest.mark.slow
-def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
+async def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", logger="kvnode.lifecycle.server")
-
-    async def test() -> None:
-        cluster = Cluster(tmp_path, 2)
-        async with cluster.node(2):
-            async with cluster.node(1):
-                pass
-            (tmp_path / "n1").rename(tmp_path / "lost")
-            monkeypatch.setattr(
-                ExchangeSchedule, "_request_roots", lambda _, __, peer: peer.left.clear()
-            )
-            async with cluster.node(1) as node:
-                replica = node.server.node.replica
-                replica.mark_unproven(replica.proofs.owned())
-                assert node.server._cluster.status().state == "unproven"
-                caplog.clear()
-                monkeypatch.undo()
-                async with asyncio.timeout(30):
-                    while "partitions_proven" not in caplog.messages:  # noqa: ASYNC110
-                        await asyncio.sleep(0.01)
-                assert replica.is_proven
-                assert node.server.readiness.state == "up"
-
-    run(test)
+    cluster = Cluster(tmp_path, 2)
+    async with cluster.node(2):
+        async with cluster.node(1):
+            pass
+        (tmp_path / "n1").rename(tmp_path / "lost")
+        monkeypatch.setattr(
+            ExchangeSchedule, "_request_roots", lambda _, __, peer: peer.left.clear()
+        )
+        async with cluster.node(1) as node:
+            replica = node.server.node.replica
+            replica.mark_unproven(replica.proofs.owned())
+            assert node.server._cluster.status().state == "unproven"
+            caplog.clear()
+            monkeypatch.undo()
+            async with asyncio.timeout(30):
+                while "partitions_proven" not in caplog.messages:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            assert replica.is_proven
+            assert node.server.readiness.state == "up"

@@ -18,7 +18,7 @@ from kvproto.token import partition_of, token
 from kvproto.traces import Trace, of_header
 from tests.support.fakes.spans import Spans
 from tests.unit.lifecycle.builders import Cluster, Node
-from tests.unit.runtime.builders import run, turns
+from tests.unit.runtime.builders import turns
 
 HEADER = "00-000102030405060708090a0b0c0d0e0f-0001020304050607-01"
 
@@ -68,42 +68,36 @@ async def list_by_client(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("list_", [list_by_hand, list_by_client])
-def test_a_page_of_a_listing_is_a_step_of_its_callers_trace(
+async def test_a_page_of_a_listing_is_a_step_of_its_callers_trace(
     list_: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 1).linked() as (node,):
-            spans = node.server._pump.tracing.begin_span = Spans()
-            async with asyncio.timeout(10):
-                await list_(node, monkeypatch)
-            # A page ends on a time limit, so a slow machine needs several.
-            assert set(spans.ended) == {("list", of_header(HEADER), "")}
-
-    run(test)
+    async with Cluster(tmp_path, 1).linked() as (node,):
+        spans = node.server._pump.tracing.begin_span = Spans()
+        async with asyncio.timeout(10):
+            await list_(node, monkeypatch)
+        # A page ends on a time limit, so a slow machine needs several.
+        assert set(spans.ended) == {("list", of_header(HEADER), "")}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("put", [put_by_hand, put_by_client, increment_by_hand])
-def test_each_owner_tells_of_its_part_within_the_callers_trace(
+async def test_each_owner_tells_of_its_part_within_the_callers_trace(
     put: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def test() -> None:
-        async with Cluster(tmp_path, 3).linked() as nodes:
-            spans = Spans()
-            for node in nodes:
-                node.server._pump.tracing.begin_span = spans
-            async with asyncio.timeout(10):
-                await put(nodes[0], monkeypatch)
-                while len(spans.ended) < 3:
-                    await turns()
-            caller = of_header(HEADER)
-            assert isinstance(caller, Trace)
-            within = caller._replace(parent_id=b"put-----")
-            assert sorted(spans.ended) == [
-                ("put", caller, ""),
-                ("replica put", within, ""),
-                ("replica put", within, ""),
-            ]
-            assert all(not node.server._pump.tracing.open for node in nodes)
-
-    run(test)
+    async with Cluster(tmp_path, 3).linked() as nodes:
+        spans = Spans()
+        for node in nodes:
+            node.server._pump.tracing.begin_span = spans
+        async with asyncio.timeout(10):
+            await put(nodes[0], monkeypatch)
+            while len(spans.ended) < 3:
+                await turns()
+        caller = of_header(HEADER)
+        assert isinstance(caller, Trace)
+        within = caller._replace(parent_id=b"put-----")
+        assert sorted(spans.ended) == [
+            ("put", caller, ""),
+            ("replica put", within, ""),
+            ("replica put", within, ""),
+        ]
+        assert all(not node.server._pump.tracing.open for node in nodes)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from argon2 import PasswordHasher
 
@@ -130,6 +130,17 @@ class RedisSite(Site):
             fail=self.pump.fail,
         )
 
+    def _create_server(self) -> None:
+        """Open no socket."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, error: object, *_: object) -> None:
+        self.redis.host.workers.close()
+        self.pump.close()
+        assert error or self.alarms == [], self.alarms
+
     async def execute(self, request: Request) -> Any:
         """Run a request as a caller other than a Redis client would."""
         return (await self.clients.executor.execute([request], Caller(ANYBODY, "test")))[0]
@@ -158,15 +169,15 @@ def lose_latches(monkeypatch) -> None:
 
 
 def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:
-    """Run an async test with a new node, which must raise no alarm."""
+    """Run an async function with a new node, which must raise no alarm.
+
+    Use it where the `site` fixture does not fit: for a node per Hypothesis example, for several
+    nodes in turn, or for a node that depends on the test's set-up.
+    """
 
     async def main() -> None:
         async with RedisSite(*arguments, **limits) as site:
-            try:
-                await test(site)
-            finally:
-                site.redis.host.workers.close()
-            assert site.alarms == []
+            await test(site)
 
     run(main)
 

@@ -47,17 +47,14 @@ def batch_sizes(site) -> list[int]:
     return sizes
 
 
-def test_client_that_does_not_read_can_go_on_writing_but_nothing_runs() -> None:
-    async def test(site) -> None:
-        redis, value = site.connect(), bytes(READ_AHEAD_BYTES // 2)
-        stop_reading(redis)
-        redis.send(packed("SET", "a", value) * 6)
-        assert await site.connect()("GET a") is None
-        assert not redis.is_read_paused
-        read_again(redis)
-        assert [await redis.receive() for _ in range(6)] == [b"OK"] * 6
-
-    on_a_node(test)
+async def test_client_that_does_not_read_can_go_on_writing_but_nothing_runs(site) -> None:
+    redis, value = site.connect(), bytes(READ_AHEAD_BYTES // 2)
+    stop_reading(redis)
+    redis.send(packed("SET", "a", value) * 6)
+    assert await site.connect()("GET a") is None
+    assert not redis.is_read_paused
+    read_again(redis)
+    assert [await redis.receive() for _ in range(6)] == [b"OK"] * 6
 
 
 def test_client_that_writes_more_than_client_bytes_without_reading_is_closed(monkeypatch) -> None:
@@ -74,36 +71,30 @@ def test_client_that_writes_more_than_client_bytes_without_reading_is_closed(mon
     on_a_node(test, client_bytes=4 * MIB)
 
 
-def test_partial_commands_and_transactions_share_one_budget() -> None:
-    async def test(site) -> None:
-        lower(site, partial_messages=(budget := PartialMessages(2 * MIB)))
-        small, queuing, sending = site.connect(), site.connect(), site.connect()
-        small.send(packed("GET a")[:-3])
-        await queuing.pipeline("MULTI", *[("SET", "a", bytes(MIB // 2))] * 3)
-        assert budget.buffered_bytes > 3 * MIB // 2
-        command = packed("SET", "b", bytes(MIB))
-        sending.send(command[:-10])
-        assert [each.is_closed for each in (small, queuing, sending)] == [False, True, False]
-        sending.send(command[-10:])
-        small.send(b"a\r\n")
-        assert (await sending.receive(), await small.receive()) == (b"OK", None)
-        assert (budget.buffered_bytes, budget.evictions) == (0, 1)
-
-    on_a_node(test)
+async def test_partial_commands_and_transactions_share_one_budget(site) -> None:
+    lower(site, partial_messages=(budget := PartialMessages(2 * MIB)))
+    small, queuing, sending = site.connect(), site.connect(), site.connect()
+    small.send(packed("GET a")[:-3])
+    await queuing.pipeline("MULTI", *[("SET", "a", bytes(MIB // 2))] * 3)
+    assert budget.buffered_bytes > 3 * MIB // 2
+    command = packed("SET", "b", bytes(MIB))
+    sending.send(command[:-10])
+    assert [each.is_closed for each in (small, queuing, sending)] == [False, True, False]
+    sending.send(command[-10:])
+    small.send(b"a\r\n")
+    assert (await sending.receive(), await small.receive()) == (b"OK", None)
+    assert (budget.buffered_bytes, budget.evictions) == (0, 1)
 
 
-def test_unread_replies_close_the_connection_that_has_been_behind_for_longest() -> None:
-    async def test(site) -> None:
-        lower(site, unread_output=UnreadOutput(10 * MIB))
-        clients = [site.connect() for _ in range(5)]
-        for redis, unsent in zip(clients, (100, 4 * MIB, 4 * MIB, 4 * MIB, 4 * MIB), strict=True):
-            if redis is clients[3]:
-                clients[1].unsent_bytes = 0  # This client has caught up meanwhile.
-            redis.unsent_bytes = unsent
-            await redis("PING")
-        assert [each.is_closed for each in clients] == [False, False, True, False, False]
-
-    on_a_node(test)
+async def test_unread_replies_close_the_connection_that_has_been_behind_for_longest(site) -> None:
+    lower(site, unread_output=UnreadOutput(10 * MIB))
+    clients = [site.connect() for _ in range(5)]
+    for redis, unsent in zip(clients, (100, 4 * MIB, 4 * MIB, 4 * MIB, 4 * MIB), strict=True):
+        if redis is clients[3]:
+            clients[1].unsent_bytes = 0  # This client has caught up meanwhile.
+        redis.unsent_bytes = unsent
+        await redis("PING")
+    assert [each.is_closed for each in clients] == [False, False, True, False, False]
 
 
 @pytest.mark.threshold(
@@ -111,46 +102,37 @@ def test_unread_replies_close_the_connection_that_has_been_behind_for_longest() 
     "kvnode.redis.server.connection.WAVE_BYTES",
     "kvnode.redis.server.connection._FIRST_WAVE_COMMANDS",
 )
-def test_waves_shrink_while_their_replies_are_large_and_grow_again() -> None:
-    async def test(site) -> None:
-        redis, value = site.connect(), bytes(WAVE_BYTES // 16)
-        await redis("SET", "large", value)
-        sizes = batch_sizes(site)
-        assert await redis.pipeline(*["GET large"] * 80) == [value] * 80
-        assert max(sizes[1:]) <= 16
-        assert await redis.pipeline(*["GET small"] * 600) == [None] * 600
-        assert max(sizes) == WAVE_READS_MAX
-
-    on_a_node(test)
+async def test_waves_shrink_while_their_replies_are_large_and_grow_again(site) -> None:
+    redis, value = site.connect(), bytes(WAVE_BYTES // 16)
+    await redis("SET", "large", value)
+    sizes = batch_sizes(site)
+    assert await redis.pipeline(*["GET large"] * 80) == [value] * 80
+    assert max(sizes[1:]) <= 16
+    assert await redis.pipeline(*["GET small"] * 600) == [None] * 600
+    assert max(sizes) == WAVE_READS_MAX
 
 
 @pytest.mark.threshold("kvnode.redis.procedures.driver._SMALL_VALUE_BYTES")
-def test_reads_fail_while_the_values_of_running_commands_fill_their_budget() -> None:
-    async def test(site) -> None:
-        redis, value = site.connect(), bytes(100_000)
-        await redis("SET", "a", value)
-        site.redis._driver._free_bytes = 250_000
-        assert (await redis("MGET a a a")).code == "TRYAGAIN"
-        assert await redis("MGET a a") == [value] * 2
-        site.redis._driver._free_bytes = 0
-        assert await redis("GET a") == value
-        assert site.redis._driver._free_bytes == 0
-
-    on_a_node(test)
+async def test_reads_fail_while_the_values_of_running_commands_fill_their_budget(site) -> None:
+    redis, value = site.connect(), bytes(100_000)
+    await redis("SET", "a", value)
+    site.redis._driver._free_bytes = 250_000
+    assert (await redis("MGET a a a")).code == "TRYAGAIN"
+    assert await redis("MGET a a") == [value] * 2
+    site.redis._driver._free_bytes = 0
+    assert await redis("GET a") == value
+    assert site.redis._driver._free_bytes == 0
 
 
 @pytest.mark.threshold("kvnode.redis.procedures.steps.REQUESTS_PER_STEP")
-def test_values_that_a_long_mget_has_collected_count_as_large_values() -> None:
-    async def test(site) -> None:
-        redis, keys = site.connect(), ["a"] * 300
-        await redis("SET", "a", bytes(5_000))
-        site.redis.host.large_bytes = site.limits.clients_bytes
-        assert (await redis("MGET", *keys)).code == "TRYAGAIN"
-        site.redis.host.large_bytes = 0
-        assert len(await redis("MGET", *keys)) == 300
-        assert site.redis.host.large_bytes == 0
-
-    on_a_node(test)
+async def test_values_that_a_long_mget_has_collected_count_as_large_values(site) -> None:
+    redis, keys = site.connect(), ["a"] * 300
+    await redis("SET", "a", bytes(5_000))
+    site.redis.host.large_bytes = site.limits.clients_bytes
+    assert (await redis("MGET", *keys)).code == "TRYAGAIN"
+    site.redis.host.large_bytes = 0
+    assert len(await redis("MGET", *keys)) == 300
+    assert site.redis.host.large_bytes == 0
 
 
 async def large_hash(redis) -> list[bytes]:
@@ -179,85 +161,71 @@ def test_pipeline_of_large_reads_is_answered_in_order_a_few_at_a_time(monkeypatc
     on_a_node(test)
 
 
-def test_large_reads_before_a_write_fail_beyond_client_bytes() -> None:
-    async def test(site) -> None:
-        redis = site.connect()
-        fields = await large_hash(redis)
-        *reads, count = await redis.pipeline(*["HGETALL h"] * 6, "INCR n")
-        assert [each.code for each in reads if each != fields] == ["ERR"] * 4
-        assert (count, site.redis.host.large_bytes) == (1, 0)
-
-    on_a_node(test, client_bytes=8 * MIB)
+@pytest.mark.site(client_bytes=8 * MIB)
+async def test_large_reads_before_a_write_fail_beyond_client_bytes(site) -> None:
+    redis = site.connect()
+    fields = await large_hash(redis)
+    *reads, count = await redis.pipeline(*["HGETALL h"] * 6, "INCR n")
+    assert [each.code for each in reads if each != fields] == ["ERR"] * 4
+    assert (count, site.redis.host.large_bytes) == (1, 0)
 
 
 @pytest.mark.threshold("kvnode.redis.protocol.reply_memory.GRANTED_BYTES")
-def test_replies_of_all_connections_share_a_budget_that_spares_small_ones() -> None:
-    async def test(site) -> None:
-        fields = await large_hash(site.connect())
-        site.redis.host.large_bytes = site.limits.clients_bytes - 4 * MIB
-        replies = await asyncio.gather(*(site.connect()("HGETALL h") for _ in range(3)))
-        assert [each.code for each in replies if each != fields] == ["TRYAGAIN"] * 2
-        site.redis.host.large_bytes = site.limits.clients_bytes
-        assert await site.connect().pipeline("HGET h 0", "HGET h 1") == [fields[1]] * 2
-
-    on_a_node(test)
+async def test_replies_of_all_connections_share_a_budget_that_spares_small_ones(site) -> None:
+    fields = await large_hash(site.connect())
+    site.redis.host.large_bytes = site.limits.clients_bytes - 4 * MIB
+    replies = await asyncio.gather(*(site.connect()("HGETALL h") for _ in range(3)))
+    assert [each.code for each in replies if each != fields] == ["TRYAGAIN"] * 2
+    site.redis.host.large_bytes = site.limits.clients_bytes
+    assert await site.connect().pipeline("HGET h 0", "HGET h 1") == [fields[1]] * 2
 
 
-def test_idle_connection_keeps_no_memory_of_a_large_command() -> None:
-    async def test(site) -> None:
-        redis = site.connect()
-        tracemalloc.start()
-        try:
-            assert await redis("CLUSTER", "KEYSLOT", bytes(2 * MIB)) == 0
-            assert tracemalloc.get_traced_memory()[0] < MIB // 2
-        finally:
-            tracemalloc.stop()
-
-    on_a_node(test)
+async def test_idle_connection_keeps_no_memory_of_a_large_command(site) -> None:
+    redis = site.connect()
+    tracemalloc.start()
+    try:
+        assert await redis("CLUSTER", "KEYSLOT", bytes(2 * MIB)) == 0
+        assert tracemalloc.get_traced_memory()[0] < MIB // 2
+    finally:
+        tracemalloc.stop()
 
 
-def test_command_counts_towards_the_budget_while_it_waits_or_is_blocked() -> None:
-    async def test(site) -> None:
-        lower(site, partial_messages=(budget := PartialMessages(MIB)))
-        site.connect().send(packed("GET a") + packed("BLPOP", bytes(400), 0))
-        assert budget.buffered_bytes > 400
-        (session,) = site.redis.host.sessions.values()
-        while session.waiter is None or not session.waiter.is_blocked:
-            await turns()
-        assert budget.buffered_bytes > 400
-
-    on_a_node(test)
+async def test_command_counts_towards_the_budget_while_it_waits_or_is_blocked(site) -> None:
+    lower(site, partial_messages=(budget := PartialMessages(MIB)))
+    site.connect().send(packed("GET a") + packed("BLPOP", bytes(400), 0))
+    assert budget.buffered_bytes > 400
+    (session,) = site.redis.host.sessions.values()
+    while session.waiter is None or not session.waiter.is_blocked:
+        await turns()
+    assert budget.buffered_bytes > 400
 
 
 @pytest.mark.threshold("kvnode.redis.cluster.broker.NODE_WILDCARD_BYTES_MAX")
-def test_patterns_are_limited_by_their_wildcards_and_compiled_over_several_turns() -> None:
-    async def test(site) -> None:
-        redis, leaving, broker = site.connect(), site.connect(), site.redis.host.broker
-        costly = [b"%d" % number + b"*a" * 120 for number in range(4_000)]
-        assert "first wildcards" in (await redis("PSUBSCRIBE", *costly)).text
-        for each in (leaving, redis):
-            each.send(packed("PSUBSCRIBE", *costly[:50]))
-        assert await site.connect()("PUBSUB NUMPAT") == 0
-        leaving.close()
-        assert [(await redis.receive())[1] for _ in range(50)] == costly[:50]
-        assert (broker.subscriptions, broker.wildcard_bytes) == (50, 50 * 240)
-        await redis("PUNSUBSCRIBE")
-        assert broker.wildcard_bytes == 0
-
-    on_a_node(test)
+async def test_patterns_are_limited_by_their_wildcards_and_compiled_over_several_turns(
+    site,
+) -> None:
+    redis, leaving, broker = site.connect(), site.connect(), site.redis.host.broker
+    costly = [b"%d" % number + b"*a" * 120 for number in range(4_000)]
+    assert "first wildcards" in (await redis("PSUBSCRIBE", *costly)).text
+    for each in (leaving, redis):
+        each.send(packed("PSUBSCRIBE", *costly[:50]))
+    assert await site.connect()("PUBSUB NUMPAT") == 0
+    leaving.close()
+    assert [(await redis.receive())[1] for _ in range(50)] == costly[:50]
+    assert (broker.subscriptions, broker.wildcard_bytes) == (50, 50 * 240)
+    await redis("PUNSUBSCRIBE")
+    assert broker.wildcard_bytes == 0
 
 
 @pytest.mark.threshold("kvnode.redis.commands.transactions._KEPT_REPLY_BYTES")
-def test_exec_runs_all_commands_but_drops_the_replies_beyond_client_bytes() -> None:
-    async def test(site) -> None:
-        redis, value = site.connect(), bytes(MIB - 100)
-        await redis("SET", "a", value)
-        *_, replies = await redis.pipeline("MULTI", *["GET a"] * 6, "SET b 1", "EXEC")
-        assert replies[:4] == [value] * 4
-        assert all("the command ran" in each.text for each in replies[4:6])
-        assert (replies[6], await redis("GET b")) == (b"OK", b"1")
-
-    on_a_node(test, client_bytes=4 * MIB)
+@pytest.mark.site(client_bytes=4 * MIB)
+async def test_exec_runs_all_commands_but_drops_the_replies_beyond_client_bytes(site) -> None:
+    redis, value = site.connect(), bytes(MIB - 100)
+    await redis("SET", "a", value)
+    *_, replies = await redis.pipeline("MULTI", *["GET a"] * 6, "SET b 1", "EXEC")
+    assert replies[:4] == [value] * 4
+    assert all("the command ran" in each.text for each in replies[4:6])
+    assert (replies[6], await redis("GET b")) == (b"OK", b"1")
 
 
 @pytest.mark.threshold("kvnode.redis.execution.dispatch.WAVE_COMMANDS_MAX")
@@ -290,58 +258,47 @@ def test_long_transaction_lets_other_connections_run(monkeypatch) -> None:
     on_a_node(test)
 
 
-def test_connection_beyond_the_limit_gets_the_error_of_redis() -> None:
-    async def test(site) -> None:
-        first, second, third = (site.connect() for _ in range(3))
-        assert await third.receive() == Error("ERR max number of clients reached")
-        assert (second.is_closed, third.is_closed) == (False, True)
-        first.close()
-        await turns()
-        assert b"rejected_connections:1" in await site.connect()("INFO stats")
-
-    on_a_node(test, redis_connections=2)
+@pytest.mark.site(redis_connections=2)
+async def test_connection_beyond_the_limit_gets_the_error_of_redis(site) -> None:
+    first, second, third = (site.connect() for _ in range(3))
+    assert await third.receive() == Error("ERR max number of clients reached")
+    assert (second.is_closed, third.is_closed) == (False, True)
+    first.close()
+    await turns()
+    assert b"rejected_connections:1" in await site.connect()("INFO stats")
 
 
-def test_node_that_cannot_serve_answers_running_commands_and_sends_clients_away() -> None:
-    async def test(site) -> None:
-        idle, busy = site.connect(), site.connect()
-        busy.send(packed("SET a 1") + packed("GET a"))
-        await asyncio.sleep(0)  # The write is submitted.
-        site.clients._why_isolated = lambda: "this node was removed"
-        site.redis.check()
-        assert idle.is_closed
-        assert await busy.receive() == b"OK"
-        assert busy.is_closed
-        assert await site.connect().receive() == Error("LOADING this node was removed")
-        site.clients._why_isolated = str
-        assert await site.connect()("GET a") == b"1"
-
-    on_a_node(test)
+async def test_node_that_cannot_serve_answers_running_commands_and_sends_clients_away(site) -> None:
+    idle, busy = site.connect(), site.connect()
+    busy.send(packed("SET a 1") + packed("GET a"))
+    await asyncio.sleep(0)  # The write is submitted.
+    site.clients._why_isolated = lambda: "this node was removed"
+    site.redis.check()
+    assert idle.is_closed
+    assert await busy.receive() == b"OK"
+    assert busy.is_closed
+    assert await site.connect().receive() == Error("LOADING this node was removed")
+    site.clients._why_isolated = str
+    assert await site.connect()("GET a") == b"1"
 
 
-def test_commands_that_arrived_during_a_suspension_do_not_run() -> None:
-    async def test(site) -> None:
-        other = site.connect()
-        lower(site, check_pause=lambda: pauses and pauses.pop().close())
-        pauses: list = []
-        redis = site.connect()
-        pauses.append(redis.protocol)
-        redis.send(packed("SET a 1"))
-        assert redis.is_closed
-        assert await other("GET a") is None
-
-    on_a_node(test)
+async def test_commands_that_arrived_during_a_suspension_do_not_run(site) -> None:
+    other = site.connect()
+    lower(site, check_pause=lambda: pauses and pauses.pop().close())
+    pauses: list = []
+    redis = site.connect()
+    pauses.append(redis.protocol)
+    redis.send(packed("SET a 1"))
+    assert redis.is_closed
+    assert await other("GET a") is None
 
 
 @pytest.mark.parametrize("first_line", [b"POST / HTTP/1.1", b"GET /metrics HTTP/1.0"])
-def test_http_request_gets_the_web_port_and_runs_no_command(first_line) -> None:
-    async def test(site) -> None:
-        lower(site, web_port=8_123)
-        browser = site.connect()
-        browser.send(first_line + b"\r\nHost: a\r\n\r\nSET a 1\r\n")
-        head, _, body = browser.written.partition(b"\r\n\r\n")
-        assert head.startswith(b"HTTP/1.1 400 ") and head.endswith(b"Length: %d" % len(body))
-        assert b"port 8123" in body and browser.is_closed
-        assert await site.connect()("GET a") is None
-
-    on_a_node(test)
+async def test_http_request_gets_the_web_port_and_runs_no_command(site, first_line) -> None:
+    lower(site, web_port=8_123)
+    browser = site.connect()
+    browser.send(first_line + b"\r\nHost: a\r\n\r\nSET a 1\r\n")
+    head, _, body = browser.written.partition(b"\r\n\r\n")
+    assert head.startswith(b"HTTP/1.1 400 ") and head.endswith(b"Length: %d" % len(body))
+    assert b"port 8123" in body and browser.is_closed
+    assert await site.connect()("GET a") is None

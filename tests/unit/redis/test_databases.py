@@ -15,21 +15,18 @@ from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.users import connect_as_user
 
 
-def test_database_is_created_once_with_the_settings_of_default():
-    async def test(site):
-        first, *others = [site.connect() for _ in range(20)]
-        await first("SET", "a", "0")
-        before = site.node.topology
-        await asyncio.gather(*(db("SELECT", 15) for db in others))
-        assert site.node.topology.epoch == before.epoch + 1
-        expected = replace(before.keyspace("default"), name="db15", generation=before.epoch + 1)
-        assert site.node.topology.keyspace("db15") == expected
-        assert [await db("GET", "a") for db in others] == [None] * len(others)
-        await others[0]("SET", "a", "15")
-        replies = await first.pipeline("SELECT db15", "GET a", "SELECT 0", "GET a")
-        assert replies[1::2] == [b"15", b"0"]
-
-    on_a_node(test)
+async def test_database_is_created_once_with_the_settings_of_default(site):
+    first, *others = [site.connect() for _ in range(20)]
+    await first("SET", "a", "0")
+    before = site.node.topology
+    await asyncio.gather(*(db("SELECT", 15) for db in others))
+    assert site.node.topology.epoch == before.epoch + 1
+    expected = replace(before.keyspace("default"), name="db15", generation=before.epoch + 1)
+    assert site.node.topology.keyspace("db15") == expected
+    assert [await db("GET", "a") for db in others] == [None] * len(others)
+    await others[0]("SET", "a", "15")
+    replies = await first.pipeline("SELECT db15", "GET a", "SELECT 0", "GET a")
+    assert replies[1::2] == [b"15", b"0"]
 
 
 def test_database_inherits_that_commands_are_not_isolated():
@@ -41,63 +38,51 @@ def test_database_inherits_that_commands_are_not_isolated():
     on_a_node(test, topology(1, keyspaces=[cache]))
 
 
-def test_failed_select_keeps_the_database():
-    async def test(site):
-        db = site.connect()
-        await db("SET", "a", "0")
-        for number in (16, -1):
-            assert (await db("SELECT", number)).text == "ERR DB index is out of range"
-        assert (await db("SELECT", 1 << 31)).text.startswith("ERR value is out of range")
-        assert "no keyspace is named" in (await db("SELECT", b"nope\xff")).text
-        user = connect_as_user(site, Right(Role.WRITE), Right(Role.READ))
-        assert (await user("SELECT", 1)).text.startswith("NOPERM ada may not create keyspace db1")
-        assert await db("GET", "a") == await user("GET", "a") == b"0"
-
-    on_a_node(test)
+async def test_failed_select_keeps_the_database(site):
+    db = site.connect()
+    await db("SET", "a", "0")
+    for number in (16, -1):
+        assert (await db("SELECT", number)).text == "ERR DB index is out of range"
+    assert (await db("SELECT", 1 << 31)).text.startswith("ERR value is out of range")
+    assert "no keyspace is named" in (await db("SELECT", b"nope\xff")).text
+    user = connect_as_user(site, Right(Role.WRITE), Right(Role.READ))
+    assert (await user("SELECT", 1)).text.startswith("NOPERM ada may not create keyspace db1")
+    assert await db("GET", "a") == await user("GET", "a") == b"0"
 
 
-def test_flushdb_empties_one_database_and_flushall_empties_all():
-    async def test(site):
-        zero, one = site.connect(), site.connect()
-        await one("SELECT", 1)
-        await zero("SET", "a", "0")
-        await one("SET", "a", "1")
-        assert (await zero("FLUSHDB", "later")).text == "ERR syntax error"
-        assert await zero("GET", "a") == b"0"
-        await zero("FLUSHDB", "async")
-        assert (await zero("GET", "a"), await one("GET", "a")) == (None, b"1")
-        await zero("SET", "a", "2")
-        assert await zero("GET", "a") == b"2"
-        epoch = site.node.topology.epoch
-        await one("FLUSHALL", "SYNC")
-        assert (await zero("GET", "a"), await one("GET", "a")) == (None, None)
-        assert site.node.topology.epoch == epoch + 1
-
-    on_a_node(test)
+async def test_flushdb_empties_one_database_and_flushall_empties_all(site):
+    zero, one = site.connect(), site.connect()
+    await one("SELECT", 1)
+    await zero("SET", "a", "0")
+    await one("SET", "a", "1")
+    assert (await zero("FLUSHDB", "later")).text == "ERR syntax error"
+    assert await zero("GET", "a") == b"0"
+    await zero("FLUSHDB", "async")
+    assert (await zero("GET", "a"), await one("GET", "a")) == (None, b"1")
+    await zero("SET", "a", "2")
+    assert await zero("GET", "a") == b"2"
+    epoch = site.node.topology.epoch
+    await one("FLUSHALL", "SYNC")
+    assert (await zero("GET", "a"), await one("GET", "a")) == (None, None)
+    assert site.node.topology.epoch == epoch + 1
 
 
-def test_flushes_neither_grow_the_topology_nor_displace_other_changes():
-    async def test(site):
-        db = site.connect()
-        await db("SELECT", 1)
-        (creation,) = site.node.topology.made
-        for _ in range(CHANGES_KNOWN + 1):
-            await db("FLUSHDB")
-        topology = site.node.topology
-        assert (topology.dropped, topology.made[0]) == ((), creation)
-        assert len(topology.made) == 1 + CHANGES_KNOWN // 2
-
-    on_a_node(test)
+async def test_flushes_neither_grow_the_topology_nor_displace_other_changes(site):
+    db = site.connect()
+    await db("SELECT", 1)
+    (creation,) = site.node.topology.made
+    for _ in range(CHANGES_KNOWN + 1):
+        await db("FLUSHDB")
+    topology = site.node.topology
+    assert (topology.dropped, topology.made[0]) == ((), creation)
+    assert len(topology.made) == 1 + CHANGES_KNOWN // 2
 
 
-def test_flushes_that_wait_together_share_an_epoch():
-    async def test(site):
-        epoch = site.node.topology.epoch
-        replies = await asyncio.gather(*(site.connect()("FLUSHDB") for _ in range(30)))
-        assert not any(isinstance(reply, Error) for reply in replies)
-        assert epoch < site.node.topology.epoch <= epoch + 2
-
-    on_a_node(test)
+async def test_flushes_that_wait_together_share_an_epoch(site):
+    epoch = site.node.topology.epoch
+    replies = await asyncio.gather(*(site.connect()("FLUSHDB") for _ in range(30)))
+    assert not any(isinstance(reply, Error) for reply in replies)
+    assert epoch < site.node.topology.epoch <= epoch + 2
 
 
 def test_flush_needs_the_admin_right_and_is_audited(caplog):
@@ -124,30 +109,24 @@ def test_flush_needs_the_admin_right_and_is_audited(caplog):
     assert entries[-1]["request"] == {"name": "db1"}
 
 
-def test_flush_is_refused_while_a_member_runs_an_older_version():
-    async def test(site):
-        site.node.peer_levels.record(site.node.number, FeatureLevel.V0_2)
-        assert "0.3.0 or later, which is missing for n1" in (await site.connect()("FLUSHDB")).text
-        assert not site.node.topology.has_flushes
-
-    on_a_node(test)
+async def test_flush_is_refused_while_a_member_runs_an_older_version(site):
+    site.node.peer_levels.record(site.node.number, FeatureLevel.V0_2)
+    assert "0.3.0 or later, which is missing for n1" in (await site.connect()("FLUSHDB")).text
+    assert not site.node.topology.has_flushes
 
 
-def test_request_whose_generation_a_flush_has_ended_is_started_again(monkeypatch):
-    async def test(site):
-        db, executor = site.connect(), site.clients.executor
-        await db("FLUSHDB")
-        start = executor.start
-        outcomes = [Outcome.UNCERTAIN, Outcome.NOT_APPLIED]
+async def test_request_whose_generation_a_flush_has_ended_is_started_again(site, monkeypatch):
+    db, executor = site.connect(), site.clients.executor
+    await db("FLUSHDB")
+    start = executor.start
+    outcomes = [Outcome.UNCERTAIN, Outcome.NOT_APPLIED]
 
-        def fail_once(requests, caller, on_response, **options):
-            monkeypatch.setattr(executor, "start", start)
-            on_response(0, Failure(1, ErrorCode.UNKNOWN_KEYSPACE, outcomes.pop(), "flushed", 0, ()))
+    def fail_once(requests, caller, on_response, **options):
+        monkeypatch.setattr(executor, "start", start)
+        on_response(0, Failure(1, ErrorCode.UNKNOWN_KEYSPACE, outcomes.pop(), "flushed", 0, ()))
 
-        monkeypatch.setattr(executor, "start", fail_once)
-        assert await db("SET a 1") == b"OK"
-        monkeypatch.setattr(executor, "start", fail_once)
-        assert (await db("SET a 2")).code == "UNCERTAIN"
-        assert await db("GET a") == b"1"
-
-    on_a_node(test)
+    monkeypatch.setattr(executor, "start", fail_once)
+    assert await db("SET a 1") == b"OK"
+    monkeypatch.setattr(executor, "start", fail_once)
+    assert (await db("SET a 2")).code == "UNCERTAIN"
+    assert await db("GET a") == b"1"

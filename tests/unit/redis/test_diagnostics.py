@@ -23,30 +23,24 @@ def fresh_estimates(monkeypatch):
     "kvnode.redis.commands.key_estimates.SAMPLE_KEYS",
     "kvnode.redis.commands.key_estimates.TTL_SAMPLE_KEYS",
 )
-def test_info_counts_few_keys_exactly_and_estimates_many():
-    async def test(site):
-        redis = site.connect()
-        assert await redis("INFO keyspace") == b"# Keyspace\r\n"
-        await redis.pipeline("SET a 1 EX 900", "SADD s a b c", "SADD gone a", "SREM gone a")
-        assert re.search(rb"db0:keys=2,expires=1,avg_ttl=\d{6}\r", await redis("INFO keyspace"))
-        count = 3 * key_estimates.SAMPLE_KEYS
-        await redis("MSET", *range(2 * count))
-        estimate = int(re.search(rb"keys=(\d+)", await redis("INFO keyspace"))[1])
-        assert estimate == pytest.approx(count, rel=0.2)
-        await redis("FLUSHDB")
-        assert b"db0" not in await redis("INFO")
-
-    on_a_node(test)
+async def test_info_counts_few_keys_exactly_and_estimates_many(site):
+    redis = site.connect()
+    assert await redis("INFO keyspace") == b"# Keyspace\r\n"
+    await redis.pipeline("SET a 1 EX 900", "SADD s a b c", "SADD gone a", "SREM gone a")
+    assert re.search(rb"db0:keys=2,expires=1,avg_ttl=\d{6}\r", await redis("INFO keyspace"))
+    count = 3 * key_estimates.SAMPLE_KEYS
+    await redis("MSET", *range(2 * count))
+    estimate = int(re.search(rb"keys=(\d+)", await redis("INFO keyspace"))[1])
+    assert estimate == pytest.approx(count, rel=0.2)
+    await redis("FLUSHDB")
+    assert b"db0" not in await redis("INFO")
 
 
-def test_lookups_count_as_hits_and_misses():
-    async def test(site):
-        redis = site.connect()
-        await redis.pipeline(("SET", "a", ""), "GET a", "GET b", "MGET a b c", "EXISTS a a b")
-        await redis.pipeline("HGETALL h", "HSET h f v", "HGETALL h", "GET h", "SMEMBERS s")
-        assert b"keyspace_hits:5\r\nkeyspace_misses:6\r\n" in await redis("INFO stats")
-
-    on_a_node(test)
+async def test_lookups_count_as_hits_and_misses(site):
+    redis = site.connect()
+    await redis.pipeline(("SET", "a", ""), "GET a", "GET b", "MGET a b c", "EXISTS a a b")
+    await redis.pipeline("HGETALL h", "HSET h f v", "HGETALL h", "GET h", "SMEMBERS s")
+    assert b"keyspace_hits:5\r\nkeyspace_misses:6\r\n" in await redis("INFO stats")
 
 
 @pytest.mark.threshold("kvnode.redis.commands.diagnostics.SAMPLES_MAX")
@@ -54,35 +48,29 @@ def test_lookups_count_as_hits_and_misses():
     "write",
     ["APPEND k {}", "HSET k {0:.2} {0}", "SADD k {}", "ZADD k 1 {}", "RPUSH k {}", "XADD k * f {}"],
 )
-def test_memory_usage_is_near_the_size_of_the_values(write):
-    async def test(site):
-        redis = site.connect()
-        assert await redis("MEMORY USAGE k") is None
-        await redis.pipeline(*[write.format(f"{number:02}" * 500) for number in range(20)])
-        for options in ("", "SAMPLES 0", "SAMPLES 2"):
-            assert 20_000 < await redis(f"MEMORY USAGE k {options}") < 22_000
-        for options in ("SAMPLES", "SAMPLES -1", "SAMPLES x", "OTHER 1"):
-            assert (await redis(f"MEMORY USAGE k {options}")).code == "ERR"
-
-    on_a_node(test)
+async def test_memory_usage_is_near_the_size_of_the_values(site, write):
+    redis = site.connect()
+    assert await redis("MEMORY USAGE k") is None
+    await redis.pipeline(*[write.format(f"{number:02}" * 500) for number in range(20)])
+    for options in ("", "SAMPLES 0", "SAMPLES 2"):
+        assert 20_000 < await redis(f"MEMORY USAGE k {options}") < 22_000
+    for options in ("SAMPLES", "SAMPLES -1", "SAMPLES x", "OTHER 1"):
+        assert (await redis(f"MEMORY USAGE k {options}")).code == "ERR"
 
 
 @pytest.mark.threshold(
     "kvnode.redis.monitoring.slow_log.ENTRIES_MAX", "kvnode.redis.monitoring.slow_log._KEY_BYTES"
 )
-def test_the_slow_log_keeps_the_latest_slow_commands_without_their_values(monkeypatch):
-    async def test(site):
-        redis = site.connect()
-        monkeypatch.setattr(dispatch, "SLOW_US", 0)
-        await redis.pipeline(*["PING"] * ENTRIES_MAX, "AUTH secret", f"SET {'k' * 200} secret")
-        monkeypatch.setattr(dispatch, "SLOW_US", 10**9)
-        put, login = await redis("SLOWLOG GET 2")
-        assert put[3:] == [[b"SET", b"k" * 128, b"... (1 more arguments)"], b"127.0.0.1:50000", b""]
-        assert (login[0], login[3]) == (put[0] - 1, [b"AUTH", b"... (1 more arguments)"])
-        assert len(await redis("SLOWLOG GET -1")) == await redis("SLOWLOG LEN") == ENTRIES_MAX
-        assert await redis.pipeline("SLOWLOG RESET", "SLOWLOG GET") == [b"OK", []]
-
-    on_a_node(test)
+async def test_the_slow_log_keeps_the_latest_slow_commands_without_their_values(site, monkeypatch):
+    redis = site.connect()
+    monkeypatch.setattr(dispatch, "SLOW_US", 0)
+    await redis.pipeline(*["PING"] * ENTRIES_MAX, "AUTH secret", f"SET {'k' * 200} secret")
+    monkeypatch.setattr(dispatch, "SLOW_US", 10**9)
+    put, login = await redis("SLOWLOG GET 2")
+    assert put[3:] == [[b"SET", b"k" * 128, b"... (1 more arguments)"], b"127.0.0.1:50000", b""]
+    assert (login[0], login[3]) == (put[0] - 1, [b"AUTH", b"... (1 more arguments)"])
+    assert len(await redis("SLOWLOG GET -1")) == await redis("SLOWLOG LEN") == ENTRIES_MAX
+    assert await redis.pipeline("SLOWLOG RESET", "SLOWLOG GET") == [b"OK", []]
 
 
 def test_a_user_with_a_prefix_learns_nothing_about_other_keys():

@@ -43,35 +43,30 @@ async def slots_by_port(redis):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_sentinel_names_the_asked_node_under_both_service_names(protocol):
-    async def test(site):
-        redis = linked(site)
-        await redis("HELLO", protocol)
-        listed = await redis("SENTINEL MASTERS")
-        assert {type(each) for each in listed} == {dict if protocol == 3 else list}
-        for name, entry in zip((b"test", b"mymaster"), listed, strict=True):
-            assert await redis("sentinel", "get-master-addr-by-name", name) == ITSELF
-            assert await redis("SENTINEL", "MASTER", name) == entry
-            assert fields(entry).items() >= {
-                (b"name", name), (b"ip", b"127.0.0.1"), (b"port", b"7001"), (b"flags", b"master"),
-                (b"num-other-sentinels", b"2"), (b"runid", await redis("SENTINEL MYID")),
-            }  # fmt: skip
-        assert await redis("ROLE") == [b"master", 0, []]
-        assert await redis("SENTINEL CKQUORUM test") == b"OK 3 usable Sentinels"
-
-    on_a_node(test, cluster_of())
+@pytest.mark.site(cluster_of())
+async def test_sentinel_names_the_asked_node_under_both_service_names(site, protocol):
+    redis = linked(site)
+    await redis("HELLO", protocol)
+    listed = await redis("SENTINEL MASTERS")
+    assert {type(each) for each in listed} == {dict if protocol == 3 else list}
+    for name, entry in zip((b"test", b"mymaster"), listed, strict=True):
+        assert await redis("sentinel", "get-master-addr-by-name", name) == ITSELF
+        assert await redis("SENTINEL", "MASTER", name) == entry
+        assert fields(entry).items() >= {
+            (b"name", name), (b"ip", b"127.0.0.1"), (b"port", b"7001"), (b"flags", b"master"),
+            (b"num-other-sentinels", b"2"), (b"runid", await redis("SENTINEL MYID")),
+        }  # fmt: skip
+    assert await redis("ROLE") == [b"master", 0, []]
+    assert await redis("SENTINEL CKQUORUM test") == b"OK 3 usable Sentinels"
 
 
-def test_an_unknown_service_name_gets_no_address_and_an_error_with_the_valid_names():
-    async def test(site):
-        redis = site.connect()
-        assert await redis("SENTINEL", "get-master-addr-by-name", b"\xff") is None
-        assert redis.written == b"*-1\r\n"
-        for kind in ("MASTER", "REPLICAS", "SLAVES", "SENTINELS", "CKQUORUM"):
-            error = await redis("SENTINEL", kind, "other")
-            assert error.text == "ERR No such master with that name; use test or mymaster"
-
-    on_a_node(test)
+async def test_an_unknown_service_name_gets_no_address_and_an_error_with_the_valid_names(site):
+    redis = site.connect()
+    assert await redis("SENTINEL", "get-master-addr-by-name", b"\xff") is None
+    assert redis.written == b"*-1\r\n"
+    for kind in ("MASTER", "REPLICAS", "SLAVES", "SENTINELS", "CKQUORUM"):
+        error = await redis("SENTINEL", kind, "other")
+        assert error.text == "ERR No such master with that name; use test or mymaster"
 
 
 def test_members_that_are_down_suspected_or_leaving_are_flagged_and_get_no_slots():
@@ -126,15 +121,13 @@ def test_slots_and_shards_cover_every_slot_once_and_evenly(count):
     on_a_node(test, cluster_of(count, r=1, w=1))
 
 
-def test_host_names_are_passed_on_and_ipv6_addresses_lose_their_brackets():
-    async def test(site):
-        redis = linked(site)
-        assert await redis(ADDRESS) == [b"::1", b"7001"]
-        hosts = [node[0] for _, _, node in await redis("CLUSTER SLOTS")]
-        assert hosts == [b"::1", b"localhost", b"127.0.0.1"]
-        assert b" ::1:7001@7001 " in await redis("CLUSTER NODES")
-
-    on_a_node(test, cluster_of(n1={"address": "[::1]:7001"}, n2={"address": "localhost:7002"}))
+@pytest.mark.site(cluster_of(n1={"address": "[::1]:7001"}, n2={"address": "localhost:7002"}))
+async def test_host_names_are_passed_on_and_ipv6_addresses_lose_their_brackets(site):
+    redis = linked(site)
+    assert await redis(ADDRESS) == [b"::1", b"7001"]
+    hosts = [node[0] for _, _, node in await redis("CLUSTER SLOTS")]
+    assert hosts == [b"::1", b"localhost", b"127.0.0.1"]
+    assert b" ::1:7001@7001 " in await redis("CLUSTER NODES")
 
 
 @pytest.mark.parametrize("trouble", ["stopping", "leaving", "clock"])
@@ -154,28 +147,24 @@ def test_a_node_that_should_get_no_clients_names_another(trouble):
     on_a_node(test, cluster_of(n1={"state": state}))
 
 
-def test_a_leaving_node_names_itself_while_it_suspects_all_others():
-    async def test(site):
-        redis = linked(site)
-        for number in (2, 3):
-            site.node.coordinator.on_peer_suspect(number)
-        assert await redis(ADDRESS) == ITSELF
-
-    on_a_node(test, cluster_of(n1={"state": MemberState.LEAVING}))
+@pytest.mark.site(cluster_of(n1={"state": MemberState.LEAVING}))
+async def test_a_leaving_node_names_itself_while_it_suspects_all_others(site):
+    redis = linked(site)
+    for number in (2, 3):
+        site.node.coordinator.on_peer_suspect(number)
+    assert await redis(ADDRESS) == ITSELF
 
 
-def test_a_node_that_is_cut_off_offers_no_node():
-    async def test(site):
-        redis = site.connect()
-        why = "this node reaches only 1 of 3 nodes, itself included; ask another node"
-        for asked in (ADDRESS, "SENTINEL MASTERS", "SENTINEL MASTER test"):
-            assert (await redis(asked)).text == f"ERR {why}"
-        for asked in ("CLUSTER SLOTS", "CLUSTER SHARDS"):
-            assert (await redis(asked)).text == f"CLUSTERDOWN {why}"
-        assert (await redis("SENTINEL CKQUORUM test")).code == "NOQUORUM"
-        assert (await redis("CLUSTER INFO")).startswith(b"cluster_state:fail\r\n")
-
-    on_a_node(test, cluster_of())
+@pytest.mark.site(cluster_of())
+async def test_a_node_that_is_cut_off_offers_no_node(site):
+    redis = site.connect()
+    why = "this node reaches only 1 of 3 nodes, itself included; ask another node"
+    for asked in (ADDRESS, "SENTINEL MASTERS", "SENTINEL MASTER test"):
+        assert (await redis(asked)).text == f"ERR {why}"
+    for asked in ("CLUSTER SLOTS", "CLUSTER SHARDS"):
+        assert (await redis(asked)).text == f"CLUSTERDOWN {why}"
+    assert (await redis("SENTINEL CKQUORUM test")).code == "NOQUORUM"
+    assert (await redis("CLUSTER INFO")).startswith(b"cluster_state:fail\r\n")
 
 
 @pytest.mark.parametrize(("count", "r", "w", "peers"), [(3, 1, 1, 0), (3, 1, 3, 1), (5, 2, 2, 1)])
@@ -188,58 +177,50 @@ def test_a_node_with_a_majority_or_with_its_quorums_is_not_cut_off(count, r, w, 
 
 
 @pytest.mark.parametrize("was_asked", [False, True])
-def test_a_node_that_gets_cut_off_closes_connections_once_if_it_had_named_itself(was_asked):
-    async def test(site):
-        redis = linked(site)
-        if was_asked:
-            await redis(ADDRESS)
-        for number in (2, 3):
-            assert not redis.is_closed
-            site.node.coordinator.on_peer_down(number)
-            site.redis.host.discovery.check(site.redis.end_connections)
-        assert redis.is_closed == was_asked
-        later = site.connect()
+@pytest.mark.site(cluster_of())
+async def test_a_node_that_gets_cut_off_closes_connections_once_if_it_had_named_itself(
+    site, was_asked
+):
+    redis = linked(site)
+    if was_asked:
+        await redis(ADDRESS)
+    for number in (2, 3):
+        assert not redis.is_closed
+        site.node.coordinator.on_peer_down(number)
         site.redis.host.discovery.check(site.redis.end_connections)
-        assert not later.is_closed
-
-    on_a_node(test, cluster_of())
-
-
-def test_keyslot_agrees_with_redis_py_on_hash_tags():
-    async def test(site):
-        redis = site.connect()
-        assert await redis("CLUSTER KEYSLOT 123456789") == 0x31C3
-        for key in (b"", b"{a}b", b"b{a}{c}", b"{}{a}", b"{{a}}", b"{a", b"a}", b"}{a}", b"\xff"):
-            assert await redis("CLUSTER", "KEYSLOT", key) == key_slot(key), key
-
-    on_a_node(test)
+    assert redis.is_closed == was_asked
+    later = site.connect()
+    site.redis.host.discovery.check(site.redis.end_connections)
+    assert not later.is_closed
 
 
-def test_readonly_readwrite_and_asking_do_not_affect_writes():
-    async def test(site):
-        replies = await site.connect().pipeline("READONLY", "SET k v", "ASKING", "READWRITE")
-        assert replies == [b"OK"] * 4
+async def test_keyslot_agrees_with_redis_py_on_hash_tags(site):
+    redis = site.connect()
+    assert await redis("CLUSTER KEYSLOT 123456789") == 0x31C3
+    for key in (b"", b"{a}b", b"b{a}{c}", b"{}{a}", b"{{a}}", b"{a", b"a}", b"}{a}", b"\xff"):
+        assert await redis("CLUSTER", "KEYSLOT", key) == key_slot(key), key
 
-    on_a_node(test)
+
+async def test_readonly_readwrite_and_asking_do_not_affect_writes(site):
+    replies = await site.connect().pipeline("READONLY", "SET k v", "ASKING", "READWRITE")
+    assert replies == [b"OK"] * 4
 
 
 @pytest.mark.threshold("kvnode.redis.cluster.discovery.SWITCH_POLLS")
-def test_a_lost_member_is_announced_once_and_a_brief_loss_is_not():
-    async def test(site):
-        redis, host = linked(site), site.redis.host
-        await redis("SUBSCRIBE +switch-master")
+@pytest.mark.site(cluster_of())
+async def test_a_lost_member_is_announced_once_and_a_brief_loss_is_not(site):
+    redis, host = linked(site), site.redis.host
+    await redis("SUBSCRIBE +switch-master")
 
-        def poll(times):
-            for _ in range(times):
-                host.discovery.announce_switches(host.broker.publish_locally)
+    def poll(times):
+        for _ in range(times):
+            host.discovery.announce_switches(host.broker.publish_locally)
 
-        for peer, polls in ((2, SWITCH_POLLS - 1), (3, 3 * SWITCH_POLLS)):
-            poll(1)
-            site.node.coordinator.on_peer_down(peer)
-            poll(polls)
-            site.node.coordinator.on_peer_up(peer)
-        for name in (b"test", b"mymaster"):
-            assert (await redis.receive())[2] == name + b" 127.0.0.1 7003 127.0.0.1 7001"
-        assert await redis("PING") == [b"pong", b""]
-
-    on_a_node(test, cluster_of())
+    for peer, polls in ((2, SWITCH_POLLS - 1), (3, 3 * SWITCH_POLLS)):
+        poll(1)
+        site.node.coordinator.on_peer_down(peer)
+        poll(polls)
+        site.node.coordinator.on_peer_up(peer)
+    for name in (b"test", b"mymaster"):
+        assert (await redis.receive())[2] == name + b" 127.0.0.1 7003 127.0.0.1 7001"
+    assert await redis("PING") == [b"pong", b""]

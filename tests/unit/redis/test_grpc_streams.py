@@ -24,29 +24,23 @@ def values(response):
     return [x.error.code if x.HasField("error") else _decoded(x) for x in response.replies]
 
 
-def test_commands_run_in_order_and_an_error_does_not_stop_the_later_ones():
-    async def test(site):
-        async with talking(site) as talk:
-            commands = "SADD s a", "GET s", "NONSENSE", "SADD s", "SET k v", "SMEMBERS s", "GET no"
-            response = await talk(*commands, id=7)
-            assert values(response) == [1, "WRONGTYPE", "ERR", "ERR", "OK", [b"a"], None]
-            assert response.id == 7
-            assert await site.connect()("GET", "k") == b"v"
-            assert dict(site.redis.host.stats)["sadd"].outcomes[0] == 1
-
-    on_a_node(test)
+async def test_commands_run_in_order_and_an_error_does_not_stop_the_later_ones(site):
+    async with talking(site) as talk:
+        commands = "SADD s a", "GET s", "NONSENSE", "SADD s", "SET k v", "SMEMBERS s", "GET no"
+        response = await talk(*commands, id=7)
+        assert values(response) == [1, "WRONGTYPE", "ERR", "ERR", "OK", [b"a"], None]
+        assert response.id == 7
+        assert await site.connect()("GET", "k") == b"v"
+        assert dict(site.redis.host.stats)["sadd"].outcomes[0] == 1
 
 
-def test_a_request_with_a_command_that_needs_a_connection_is_refused_as_a_whole():
-    async def test(site):
-        async with talking(site) as talk:
-            for command in ("MULTI", "exec", "SELECT 1", "AUTH x", "SUBSCRIBE c", "CLIENT ID"):
-                failure = (await talk("SET k v", command)).failure
-                assert (failure.code, failure.outcome) == (pb.INVALID_REQUEST, pb.NOT_APPLIED)
-                assert "not a data command" in failure.message
-            assert values(await talk("EXISTS k")) == [0]
-
-    on_a_node(test)
+async def test_a_request_with_a_command_that_needs_a_connection_is_refused_as_a_whole(site):
+    async with talking(site) as talk:
+        for command in ("MULTI", "exec", "SELECT 1", "AUTH x", "SUBSCRIBE c", "CLIENT ID"):
+            failure = (await talk("SET k v", command)).failure
+            assert (failure.code, failure.outcome) == (pb.INVALID_REQUEST, pb.NOT_APPLIED)
+            assert "not a data command" in failure.message
+        assert values(await talk("EXISTS k")) == [0]
 
 
 def test_no_command_on_connections_servers_or_channels_counts_as_a_data_command():
@@ -56,31 +50,26 @@ def test_no_command_on_connections_servers_or_channels_counts_as_a_data_command(
 
 
 @pytest.mark.threshold("kvproto.commands.COMMANDS_MAX")
-def test_invalid_requests_are_refused_and_the_stream_stays_open():
-    async def test(site):
-        async with talking(site) as talk:
-            get = pb.Command(arguments=[b"GET", b"k"])
-            for fields, code in (
-                ({"commands": [pb.Command()]}, pb.INVALID_REQUEST),
-                ({"commands": [get] * (COMMANDS_MAX + 1)}, pb.INVALID_REQUEST),
-                ({"commands": [pb.Command(arguments=[b""] * 70_000)]}, pb.INVALID_REQUEST),
-                ({"commands": [get], "cluster_id": b"another"}, pb.UNAVAILABLE),
-                ({"commands": [get], "keyspace": "nowhere"}, pb.UNKNOWN_KEYSPACE),
-            ):
-                assert (await talk(**fields)).failure.code == code
-            assert values(await talk(commands=[get] * COMMANDS_MAX)) == [None] * COMMANDS_MAX
-
-    on_a_node(test, client_bytes=4 << 20)
+@pytest.mark.site(client_bytes=4 << 20)
+async def test_invalid_requests_are_refused_and_the_stream_stays_open(site):
+    async with talking(site) as talk:
+        get = pb.Command(arguments=[b"GET", b"k"])
+        for fields, code in (
+            ({"commands": [pb.Command()]}, pb.INVALID_REQUEST),
+            ({"commands": [get] * (COMMANDS_MAX + 1)}, pb.INVALID_REQUEST),
+            ({"commands": [pb.Command(arguments=[b""] * 70_000)]}, pb.INVALID_REQUEST),
+            ({"commands": [get], "cluster_id": b"another"}, pb.UNAVAILABLE),
+            ({"commands": [get], "keyspace": "nowhere"}, pb.UNKNOWN_KEYSPACE),
+        ):
+            assert (await talk(**fields)).failure.code == code
+        assert values(await talk(commands=[get] * COMMANDS_MAX)) == [None] * COMMANDS_MAX
 
 
-def test_bytes_that_are_not_a_request_end_the_stream():
-    async def test(site):
-        async with talking(site) as talk:
-            talk.requests.put_nowait(b"\xff\xff")
-            with pytest.raises(StreamEnded, match="CommandsRequest"):
-                await talk.serving
-
-    on_a_node(test)
+async def test_bytes_that_are_not_a_request_end_the_stream(site):
+    async with talking(site) as talk:
+        talk.requests.put_nowait(b"\xff\xff")
+        with pytest.raises(StreamEnded, match="CommandsRequest"):
+            await talk.serving
 
 
 @pytest.mark.threshold("kvproto.commands.REPLIES_BYTES_MAX", lowered=True)
@@ -96,81 +85,66 @@ def test_replies_beyond_the_limit_are_errors_that_say_whether_a_write_ran(monkey
     on_a_node(test)
 
 
-def test_a_client_that_closes_its_side_still_gets_its_responses():
-    async def test(site):
-        async with talking(site) as talk:
-            talk.send("SADD s a")
-            talk.requests.put_nowait(None)
-            await talk.serving
-            assert values(talk.responses.get_nowait()) == [1]
-
-    on_a_node(test)
+async def test_a_client_that_closes_its_side_still_gets_its_responses(site):
+    async with talking(site) as talk:
+        talk.send("SADD s a")
+        talk.requests.put_nowait(None)
+        await talk.serving
+        assert values(talk.responses.get_nowait()) == [1]
 
 
 @pytest.mark.threshold("kvnode.redis.server.grpc_streams.UNSENT_RESPONSES_MAX")
-def test_the_requests_of_a_client_that_does_not_read_stay_unread():
-    async def test(site):
-        async with talking(site) as talk:
-            talk.may_write.clear()
-            for _ in range(UNSENT_RESPONSES_MAX + 10):
-                talk.send()
-            await until(lambda: talk.requests.qsize() <= 10)
-            await asyncio.sleep(0.01)
-            assert talk.requests.qsize() == 10
-            talk.may_write.set()
-            await until(lambda: talk.responses.qsize() == UNSENT_RESPONSES_MAX + 10)
-
-    on_a_node(test)
+async def test_the_requests_of_a_client_that_does_not_read_stay_unread(site):
+    async with talking(site) as talk:
+        talk.may_write.clear()
+        for _ in range(UNSENT_RESPONSES_MAX + 10):
+            talk.send()
+        await until(lambda: talk.requests.qsize() <= 10)
+        await asyncio.sleep(0.01)
+        assert talk.requests.qsize() == 10
+        talk.may_write.set()
+        await until(lambda: talk.responses.qsize() == UNSENT_RESPONSES_MAX + 10)
 
 
-def test_a_client_that_is_sent_away_is_notified_and_its_requests_are_refused():
-    async def test(site):
-        async with talking(site) as talk:
-            await talk()
-            site.redis.end_connections()
-            assert (await talk.responses.get()).closing
-            assert (await talk("SET k v")).failure.code == pb.UNAVAILABLE
-            await talk.serving
-
-    on_a_node(test)
+async def test_a_client_that_is_sent_away_is_notified_and_its_requests_are_refused(site):
+    async with talking(site) as talk:
+        await talk()
+        site.redis.end_connections()
+        assert (await talk.responses.get()).closing
+        assert (await talk("SET k v")).failure.code == pb.UNAVAILABLE
+        await talk.serving
 
 
 async def until_blocked(site, count):
     await until(lambda: site.redis.grpc.running == count)
 
 
-def test_a_blocked_pop_does_not_hold_up_the_other_requests_of_its_stream():
-    async def test(site):
-        async with talking(site) as talk:
-            talk.send("BLPOP q 0", id=1)
-            await until_blocked(site, 1)
-            assert "still running" in (await talk("GET k", id=1)).failure.message
-            assert "must be the first" in (await talk("LPOP q", "BLPOP q 0", id=2)).failure.message
-            responses = [await talk("RPUSH q a", id=2), await talk.responses.get()]
-            assert {each.id: values(each) for each in responses} == {1: [[b"q", b"a"]], 2: [1]}
-
-    on_a_node(test)
+async def test_a_blocked_pop_does_not_hold_up_the_other_requests_of_its_stream(site):
+    async with talking(site) as talk:
+        talk.send("BLPOP q 0", id=1)
+        await until_blocked(site, 1)
+        assert "still running" in (await talk("GET k", id=1)).failure.message
+        assert "must be the first" in (await talk("LPOP q", "BLPOP q 0", id=2)).failure.message
+        responses = [await talk("RPUSH q a", id=2), await talk.responses.get()]
+        assert {each.id: values(each) for each in responses} == {1: [[b"q", b"a"]], 2: [1]}
 
 
 @pytest.mark.parametrize("end", ["cancel", "timeout", "disconnect", "send away"])
-def test_a_blocked_pop_that_has_ended_takes_no_item(end):
-    async def test(site):
-        async with talking(site) as talk:
-            talk.send("BLPOP q 0", "SET k v", id=1, timeout_ms=50 if end == "timeout" else 0)
-            if end == "timeout":
-                assert values(await talk.responses.get()) == [None, "TRYAGAIN"]
-            else:
-                await until_blocked(site, 1)
-            if end == "cancel":
-                assert (await talk(id=1, cancel=True)).failure.code == pb.UNCERTAIN
-            if end == "send away":
-                site.redis.end_connections()
-                assert (await talk.responses.get()).closing
-                causes = [each.error.cause for each in (await talk.responses.get()).replies]
-                assert causes == [pb.UNAVAILABLE] * 2
-        assert await site.connect().pipeline("RPUSH q a", "LPOP q", "GET k") == [1, b"a", None]
-
-    on_a_node(test)
+async def test_a_blocked_pop_that_has_ended_takes_no_item(site, end):
+    async with talking(site) as talk:
+        talk.send("BLPOP q 0", "SET k v", id=1, timeout_ms=50 if end == "timeout" else 0)
+        if end == "timeout":
+            assert values(await talk.responses.get()) == [None, "TRYAGAIN"]
+        else:
+            await until_blocked(site, 1)
+        if end == "cancel":
+            assert (await talk(id=1, cancel=True)).failure.code == pb.UNCERTAIN
+        if end == "send away":
+            site.redis.end_connections()
+            assert (await talk.responses.get()).closing
+            causes = [each.error.cause for each in (await talk.responses.get()).replies]
+            assert causes == [pb.UNAVAILABLE] * 2
+    assert await site.connect().pipeline("RPUSH q a", "LPOP q", "GET k") == [1, b"a", None]
 
 
 def test_an_item_whose_reply_is_not_sent_is_given_back(monkeypatch):
@@ -190,20 +164,18 @@ def test_an_item_whose_reply_is_not_sent_is_given_back(monkeypatch):
     on_a_node(test)
 
 
-def test_one_stream_cannot_take_all_the_capacity_for_running_requests():
-    async def test(site):
-        async with talking(site) as greedy:
-            for number in range(3):
-                greedy.send("BLPOP q 0", id=number)
-            refused = await greedy.responses.get()
-            assert (refused.id, refused.failure.code) == (2, pb.OVERLOADED)
-            other = Talk()
-            serving = asyncio.create_task(site.redis.grpc.serve(other))
-            assert values(await other("GET k")) == [None]
-            other.requests.put_nowait(None)
-            await serving
-
-    on_a_node(test, redis_connections=4)
+@pytest.mark.site(redis_connections=4)
+async def test_one_stream_cannot_take_all_the_capacity_for_running_requests(site):
+    async with talking(site) as greedy:
+        for number in range(3):
+            greedy.send("BLPOP q 0", id=number)
+        refused = await greedy.responses.get()
+        assert (refused.id, refused.failure.code) == (2, pb.OVERLOADED)
+        other = Talk()
+        serving = asyncio.create_task(site.redis.grpc.serve(other))
+        assert values(await other("GET k")) == [None]
+        other.requests.put_nowait(None)
+        await serving
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.values import stored as stored_values
 from kvnode.runtime.clients.requests import Read, Write
 from kvproto.parts import MARK, PART_BYTES, Manifest, card_of, split, whole
-from tests.unit.redis.builders import on_a_node
 
 LIMIT = 100
 LARGE = bytes(range(251)) * 5
@@ -20,131 +19,111 @@ async def stored(site, key):
 
 
 @pytest.mark.threshold("kvnode.redis.values.stored._WINDOW")
-def test_a_value_above_the_limit_is_stored_as_kvnode_load_stores_it():
-    async def test(site):
-        redis = site.connect()
-        await redis.pipeline(("SET", "k", LARGE, "EX", 1_000), ("SET", "fits", LARGE[1:101]))
-        assert await stored(site, b"fits") == LARGE[1:101]
-        manifest = split(await stored(site, b"k"))
-        parts = [await site.execute(Read("", name)) for name in manifest.keys(b"k")]
-        assert b"".join(part.value for part in parts) == LARGE
-        assert {part.expires_ms for part in parts} == {0}
-        card = card_of(await stored(site, manifest.card(b"k")))
-        assert (card.key, card.count, manifest.is_standard) == (b"k", 13, True)
-        assert await redis("DBSIZE") == 2
-
-    on_a_node(test, value_bytes=LIMIT)
+@pytest.mark.site(value_bytes=LIMIT)
+async def test_a_value_above_the_limit_is_stored_as_kvnode_load_stores_it(site):
+    redis = site.connect()
+    await redis.pipeline(("SET", "k", LARGE, "EX", 1_000), ("SET", "fits", LARGE[1:101]))
+    assert await stored(site, b"fits") == LARGE[1:101]
+    manifest = split(await stored(site, b"k"))
+    parts = [await site.execute(Read("", name)) for name in manifest.keys(b"k")]
+    assert b"".join(part.value for part in parts) == LARGE
+    assert {part.expires_ms for part in parts} == {0}
+    card = card_of(await stored(site, manifest.card(b"k")))
+    assert (card.key, card.count, manifest.is_standard) == (b"k", 13, True)
+    assert await redis("DBSIZE") == 2
 
 
 @pytest.mark.parametrize("was_a_counter", [False, True], ids=["new key", "former counter"])
-def test_every_command_works_on_the_content_of_a_large_value(was_a_counter):
-    async def test(site):
-        redis, size = site.connect(), len(LARGE)
-        await redis.pipeline(*["INCR k", "DEL k"] * was_a_counter)
-        for command, expected in [
-            (("SETNX", "k", LARGE), 1), ("SETNX k small", 0), ("GET k", LARGE),
-            ("MGET k none", [LARGE, None]), ("STRLEN k", size), ("GETEX k EX 1000", LARGE),
-            ("GETRANGE k 99 1000", LARGE[99:1001]), ("GETRANGE k -3 -1", LARGE[-3:]),
-            ("APPEND k !", size + 1), ("SETRANGE k 0 ?", size + 1), ("COPY k a", 1),
-            ("RENAME a b", b"OK"), ("PERSIST b", 1), ("GETDEL b", b"?" + LARGE[1:] + b"!"),
-            (("MSET", "k", LARGE), b"OK"), ("GETSET k small", LARGE), ("SETRANGE k 500 x", 501),
-            ("GET k", b"small".ljust(500, b"\0") + b"x"),
-        ]:  # fmt: skip
-            assert await redis.pipeline(command) == [expected], command[:2]
-        assert (await redis("INCR k")).text == "ERR value is not an integer or out of range"
-        assert (await redis("INCRBYFLOAT k 1")).text == "ERR value is not a valid float"
-        assert site.redis.host.large_bytes == 0
-
-    on_a_node(test, value_bytes=LIMIT)
+@pytest.mark.site(value_bytes=LIMIT)
+async def test_every_command_works_on_the_content_of_a_large_value(site, was_a_counter):
+    redis, size = site.connect(), len(LARGE)
+    await redis.pipeline(*["INCR k", "DEL k"] * was_a_counter)
+    for command, expected in [
+        (("SETNX", "k", LARGE), 1), ("SETNX k small", 0), ("GET k", LARGE),
+        ("MGET k none", [LARGE, None]), ("STRLEN k", size), ("GETEX k EX 1000", LARGE),
+        ("GETRANGE k 99 1000", LARGE[99:1001]), ("GETRANGE k -3 -1", LARGE[-3:]),
+        ("APPEND k !", size + 1), ("SETRANGE k 0 ?", size + 1), ("COPY k a", 1),
+        ("RENAME a b", b"OK"), ("PERSIST b", 1), ("GETDEL b", b"?" + LARGE[1:] + b"!"),
+        (("MSET", "k", LARGE), b"OK"), ("GETSET k small", LARGE), ("SETRANGE k 500 x", 501),
+        ("GET k", b"small".ljust(500, b"\0") + b"x"),
+    ]:  # fmt: skip
+        assert await redis.pipeline(command) == [expected], command[:2]
+    assert (await redis("INCR k")).text == "ERR value is not an integer or out of range"
+    assert (await redis("INCRBYFLOAT k 1")).text == "ERR value is not a valid float"
+    assert site.redis.host.large_bytes == 0
 
 
-def test_a_value_with_the_reserved_mark_is_returned_unchanged_and_forges_nothing():
-    async def test(site):
-        redis = site.connect()
-        await redis("SET", "k", LARGE)
-        manifest = await stored(site, b"k")
-        for value in (manifest, MARK, whole(MARK), MARK.ljust(LIMIT, b"x")):
-            for writes in (
-                [("SET", "k", value)],
-                [("MSET", "k", value)],
-                [("SET", "k", value, "XX")],
-                [("SET", "k", value[:3]), ("APPEND", "k", value[3:])],
-            ):
-                replies = await redis.pipeline(*writes, "GET k", "STRLEN k")
-                assert replies[-2:] == [value, len(value)]
-
-    on_a_node(test, value_bytes=LIMIT)
+@pytest.mark.site(value_bytes=LIMIT)
+async def test_a_value_with_the_reserved_mark_is_returned_unchanged_and_forges_nothing(site):
+    redis = site.connect()
+    await redis("SET", "k", LARGE)
+    manifest = await stored(site, b"k")
+    for value in (manifest, MARK, whole(MARK), MARK.ljust(LIMIT, b"x")):
+        for writes in (
+            [("SET", "k", value)],
+            [("MSET", "k", value)],
+            [("SET", "k", value, "XX")],
+            [("SET", "k", value[:3]), ("APPEND", "k", value[3:])],
+        ):
+            replies = await redis.pipeline(*writes, "GET k", "STRLEN k")
+            assert replies[-2:] == [value, len(value)]
 
 
-def test_values_of_other_clients_that_only_resemble_a_manifest_are_returned_unchanged():
-    async def test(site):
-        for value in (MARK + b"x", Manifest(size=3, part_bytes=1, name=bytes(32)).encoded()):
-            await site.execute(Write("", b"k", Put(value)))
-            assert await site.connect().pipeline("GET k", "STRLEN k") == [value, len(value)]
-
-    on_a_node(test)
+async def test_values_of_other_clients_that_only_resemble_a_manifest_are_returned_unchanged(site):
+    for value in (MARK + b"x", Manifest(size=3, part_bytes=1, name=bytes(32)).encoded()):
+        await site.execute(Write("", b"k", Put(value)))
+        assert await site.connect().pipeline("GET k", "STRLEN k") == [value, len(value)]
 
 
 @pytest.mark.parametrize(
     ("damage", "cause"),
     [(Delete(), "missing"), (Put(b"x"), "wrong length"), (Put(bytes(LIMIT)), "checksum")],
 )
-def test_a_damaged_large_value_is_an_error_and_can_be_replaced(damage, cause):
-    async def test(site):
-        redis = site.connect()
-        await redis("SET", "k", LARGE)
-        await site.execute(Write("", split(await stored(site, b"k")).part(b"k", 9), damage))
-        for reply in await redis.pipeline("GET k", "GETDEL k", "RENAME k j"):
-            assert cause in reply.text
-        assert await redis.pipeline("SET k new XX", "GET k") == [b"OK", b"new"]
-
-    on_a_node(test, value_bytes=LIMIT)
+@pytest.mark.site(value_bytes=LIMIT)
+async def test_a_damaged_large_value_is_an_error_and_can_be_replaced(site, damage, cause):
+    redis = site.connect()
+    await redis("SET", "k", LARGE)
+    await site.execute(Write("", split(await stored(site, b"k")).part(b"k", 9), damage))
+    for reply in await redis.pipeline("GET k", "GETDEL k", "RENAME k j"):
+        assert cause in reply.text
+    assert await redis.pipeline("SET k new XX", "GET k") == [b"OK", b"new"]
 
 
 @pytest.mark.parametrize("options", [(), ("NX",)])
-def test_a_flush_after_the_parts_leaves_no_manifest_without_them(options, monkeypatch):
-    async def test(site):
-        write_parts = stored_values._write_parts
+@pytest.mark.site(value_bytes=LIMIT)
+async def test_a_flush_after_the_parts_leaves_no_manifest_without_them(site, options, monkeypatch):
+    write_parts = stored_values._write_parts
 
-        def then_flush(session, parts):
-            monkeypatch.undo()
-            yield from write_parts(session, parts)
-            yield site.connect()("FLUSHDB")
+    def then_flush(session, parts):
+        monkeypatch.undo()
+        yield from write_parts(session, parts)
+        yield site.connect()("FLUSHDB")
 
-        monkeypatch.setattr(stored_values, "_write_parts", then_flush)
-        refusal, count = await site.connect().pipeline(("SET", "k", LARGE, *options), "EXISTS k")
-        assert (refusal.code, count) == ("ERR", 0)
-
-    on_a_node(test, value_bytes=LIMIT)
+    monkeypatch.setattr(stored_values, "_write_parts", then_flush)
+    refusal, count = await site.connect().pipeline(("SET", "k", LARGE, *options), "EXISTS k")
+    assert (refusal.code, count) == ("ERR", 0)
 
 
-def test_a_value_above_the_size_of_a_reply_is_read_in_ranges():
-    async def test(site):
-        redis, size = site.connect(), site.limits.client_bytes + 1
-        manifest = Manifest(size=size, part_bytes=PART_BYTES, name=bytes(32))
-        await site.execute(Write("", b"k", Put(manifest.encoded())))
-        await site.execute(Write("", manifest.part(b"k", manifest.count - 1), Put(b"z")))
-        assert "GETRANGE" in (await redis("GET k")).text
-        assert await redis.pipeline("STRLEN k", "GETRANGE k -1 -1") == [size, b"z"]
-
-    on_a_node(test)
+async def test_a_value_above_the_size_of_a_reply_is_read_in_ranges(site):
+    redis, size = site.connect(), site.limits.client_bytes + 1
+    manifest = Manifest(size=size, part_bytes=PART_BYTES, name=bytes(32))
+    await site.execute(Write("", b"k", Put(manifest.encoded())))
+    await site.execute(Write("", manifest.part(b"k", manifest.count - 1), Put(b"z")))
+    assert "GETRANGE" in (await redis("GET k")).text
+    assert await redis.pipeline("STRLEN k", "GETRANGE k -1 -1") == [size, b"z"]
 
 
-def test_the_memory_for_large_values_is_limited():
-    async def test(site):
-        redis = site.connect()
-        await redis("SET", "k", LARGE)
-        site.redis.host.large_bytes = site.limits.clients_bytes - len(LARGE)
-        first, second = await redis.pipeline("GET k", "GET k")
-        assert (first, second.code) == (LARGE, "TRYAGAIN")
-
-    on_a_node(test, value_bytes=LIMIT)
+@pytest.mark.site(value_bytes=LIMIT)
+async def test_the_memory_for_large_values_is_limited(site):
+    redis = site.connect()
+    await redis("SET", "k", LARGE)
+    site.redis.host.large_bytes = site.limits.clients_bytes - len(LARGE)
+    first, second = await redis.pipeline("GET k", "GET k")
+    assert (first, second.code) == (LARGE, "TRYAGAIN")
 
 
-def test_the_reply_of_mget_is_limited():
-    async def test(site):
-        redis = site.connect()
-        await redis("SETRANGE", "k", 900_000, "x")
-        assert "read fewer keys" in (await redis("MGET k k k k k")).text
-
-    on_a_node(test, client_bytes=4 << 20)
+@pytest.mark.site(client_bytes=4 << 20)
+async def test_the_reply_of_mget_is_limited(site):
+    redis = site.connect()
+    await redis("SETRANGE", "k", 900_000, "x")
+    assert "read fewer keys" in (await redis("MGET k k k k k")).text

@@ -58,16 +58,13 @@ async def start(site, *commands):
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_command_waits_only_for_those_that_conflict_with_it(running, commands, waits):
-    async def test(site):
-        held = hold(site, running)
-        task = await start(site, *commands)
-        assert task.done() is not waits
-        site.node.latches.release(held)
-        assert not any(hasattr(reply, "code") for reply in await task)
-        assert site.node.latches.table.is_empty
-
-    on_a_node(test)
+async def test_command_waits_only_for_those_that_conflict_with_it(site, running, commands, waits):
+    held = hold(site, running)
+    task = await start(site, *commands)
+    assert task.done() is not waits
+    site.node.latches.release(held)
+    assert not any(hasattr(reply, "code") for reply in await task)
+    assert site.node.latches.table.is_empty
 
 
 def test_commands_that_wait_too_long_fail_without_any_effect(monkeypatch):
@@ -116,14 +113,11 @@ def test_script_that_has_written_goes_on_without_the_latch_of_a_busy_undeclared_
     on_a_node(test)
 
 
-def test_undeclared_key_is_granted_before_a_command_that_waits_for_the_script():
-    async def test(site):
-        held = hold(site, "DEL declared")
-        source = "redis.call('del', KEYS[1]) return redis.call('incr', 'k')"
-        script = await start(site, ("EVAL", source, 1, "declared"))
-        reader = await start(site, "MGET declared k")
-        site.node.latches.release(held)
-        assert (await script, await reader) == ([1], [[None, b"1"]])
-        assert site.redis.host.totals.skipped_latches == 0
-
-    on_a_node(test)
+async def test_undeclared_key_is_granted_before_a_command_that_waits_for_the_script(site):
+    held = hold(site, "DEL declared")
+    source = "redis.call('del', KEYS[1]) return redis.call('incr', 'k')"
+    script = await start(site, ("EVAL", source, 1, "declared"))
+    reader = await start(site, "MGET declared k")
+    site.node.latches.release(held)
+    assert (await script, await reader) == ([1], [[None, b"1"]])
+    assert site.redis.host.totals.skipped_latches == 0

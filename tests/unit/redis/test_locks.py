@@ -64,41 +64,37 @@ def test_exec_locks_the_keys_that_it_writes(monkeypatch):
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_long_run_renews_its_locks_and_stops_if_one_is_lost(is_lost):
-    async def test(site):
-        def body(calls):
-            yield from calls.run([b"SET", b"a", b"1"])
-            held = calls._locks._held
-            held[0] = held[0]._replace(ends_us=0)
-            if is_lost:
-                yield from leases.release(held[0])
-            yield from calls.run([b"SET", b"b", b"1"])
-            return (yield from wait(take(site, b"a", b"b")))
-
-        session = node_session(site.redis.host, "default")
-        run = site.run_steps(run_script(session, [b"a", b"b"], body))
+@pytest.mark.site(**PATIENT)
+async def test_a_long_run_renews_its_locks_and_stops_if_one_is_lost(site, is_lost):
+    def body(calls):
+        yield from calls.run([b"SET", b"a", b"1"])
+        held = calls._locks._held
+        held[0] = held[0]._replace(ends_us=0)
         if is_lost:
-            with pytest.raises(CommandError, match=r"^UNCERTAIN.*could not be renewed"):
-                await run
-        else:
-            assert all(isinstance(holder, int) for holder in await run)
-        release_latches(session)
-        assert await site.connect()("EXISTS", "b") == (not is_lost)
-        assert all(isinstance(each, leases.Lease) for each in await take(site, b"a", b"b"))
+            yield from leases.release(held[0])
+        yield from calls.run([b"SET", b"b", b"1"])
+        return (yield from wait(take(site, b"a", b"b")))
 
-    on_a_node(test, **PATIENT)
+    session = node_session(site.redis.host, "default")
+    run = site.run_steps(run_script(session, [b"a", b"b"], body))
+    if is_lost:
+        with pytest.raises(CommandError, match=r"^UNCERTAIN.*could not be renewed"):
+            await run
+    else:
+        assert all(isinstance(holder, int) for holder in await run)
+    release_latches(session)
+    assert await site.connect()("EXISTS", "b") == (not is_lost)
+    assert all(isinstance(each, leases.Lease) for each in await take(site, b"a", b"b"))
 
 
-def test_too_many_keys_are_refused_and_a_late_failure_does_not_invite_a_retry():
-    async def test(site):
-        redis, count = site.connect(), locks.LOCKS_MAX + 1
-        assert fails(await redis("EVAL", "return 1", count, *range(count)), "at most 1,024 keys")
-        assert await redis("EVAL", INCREMENT, 40, *range(40)) == 1
-        failure = "return redis.error_reply('TRYAGAIN later')"
-        assert (await redis("EVAL", failure, 0)).code == "TRYAGAIN"
-        assert (await redis("EVAL", f"redis.call('incr', 'k') {failure}", 0)).code == "UNCERTAIN"
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_too_many_keys_are_refused_and_a_late_failure_does_not_invite_a_retry(site):
+    redis, count = site.connect(), locks.LOCKS_MAX + 1
+    assert fails(await redis("EVAL", "return 1", count, *range(count)), "at most 1,024 keys")
+    assert await redis("EVAL", INCREMENT, 40, *range(40)) == 1
+    failure = "return redis.error_reply('TRYAGAIN later')"
+    assert (await redis("EVAL", failure, 0)).code == "TRYAGAIN"
+    assert (await redis("EVAL", f"redis.call('incr', 'k') {failure}", 0)).code == "UNCERTAIN"
 
 
 def test_a_script_has_the_rights_and_the_cache_of_its_caller():

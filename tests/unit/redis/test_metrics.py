@@ -37,45 +37,39 @@ def record_spans(site) -> InMemorySpanExporter:
     return kept
 
 
-def test_commands_are_counted_once_by_name_and_outcome():
-    async def test(site):
-        await site.connect().pipeline(
-            "SET k v", "GET k", "PING", "PUBSUB NUMPAT", "HELLO 9", "made-up", "GET",
-            "MULTI", "GET k", "PUBLISH a m", "EXEC",
-        )  # fmt: skip
-        once = ["set", "ping", "pubsub|numpat", "multi", "publish", "exec"]
-        assert scrape(site, "redis_commands_total") == {
-            **{(name, "ok"): 1 for name in once},
-            ("get", "ok"): 2,
-            ("hello", "invalid_request"): 1,
-            ("unknown", "invalid_request"): 2,
-        }
-        assert scrape(site, "redis_command_seconds_total")["set",] > 0
-        assert scrape(site, "operation_duration_seconds_count") == {
-            ("redis_read", "ok"): 2,
-            ("redis_write", "ok"): 1,
-            ("redis_other", "ok"): 1,
-        }
-        stats = await site.connect()("INFO commandstats")
-        assert b"\r\ncmdstat_get:calls=2,usec=" in stats
-        assert b"cmdstat_echo" not in stats
-
-    on_a_node(test)
+async def test_commands_are_counted_once_by_name_and_outcome(site):
+    await site.connect().pipeline(
+        "SET k v", "GET k", "PING", "PUBSUB NUMPAT", "HELLO 9", "made-up", "GET",
+        "MULTI", "GET k", "PUBLISH a m", "EXEC",
+    )  # fmt: skip
+    once = ["set", "ping", "pubsub|numpat", "multi", "publish", "exec"]
+    assert scrape(site, "redis_commands_total") == {
+        **{(name, "ok"): 1 for name in once},
+        ("get", "ok"): 2,
+        ("hello", "invalid_request"): 1,
+        ("unknown", "invalid_request"): 2,
+    }
+    assert scrape(site, "redis_command_seconds_total")["set",] > 0
+    assert scrape(site, "operation_duration_seconds_count") == {
+        ("redis_read", "ok"): 2,
+        ("redis_write", "ok"): 1,
+        ("redis_other", "ok"): 1,
+    }
+    stats = await site.connect()("INFO commandstats")
+    assert b"\r\ncmdstat_get:calls=2,usec=" in stats
+    assert b"cmdstat_echo" not in stats
 
 
-def test_failed_and_rejected_commands_count_among_the_nodes_errors():
-    async def test(site):
-        client, subscriber = site.connect(), site.connect()
-        await subscriber.pipeline("SUBSCRIBE a", "GET k")
-        site.clients.drain()
-        assert (await client("SET k v")).code == "NOREPLICAS"
-        assert scrape(site, "operation_duration_seconds_count") == {
-            ("redis_other", "ok"): 1,
-            ("redis_read", "invalid_request"): 1,
-            ("redis_write", "unavailable"): 1,
-        }
-
-    on_a_node(test)
+async def test_failed_and_rejected_commands_count_among_the_nodes_errors(site):
+    client, subscriber = site.connect(), site.connect()
+    await subscriber.pipeline("SUBSCRIBE a", "GET k")
+    site.clients.drain()
+    assert (await client("SET k v")).code == "NOREPLICAS"
+    assert scrape(site, "operation_duration_seconds_count") == {
+        ("redis_other", "ok"): 1,
+        ("redis_read", "invalid_request"): 1,
+        ("redis_write", "unavailable"): 1,
+    }
 
 
 @pytest.mark.parametrize("code", ErrorCode)
@@ -83,45 +77,36 @@ def test_error_keeps_the_outcome_of_its_request_although_redis_has_fewer_codes(c
     assert outcome_of(error_of(Failure(1, code, Outcome.NONE, "failed", 0, ()))) is code
 
 
-def test_connections_and_messages_are_counted():
-    async def test(site):
-        subscriber, publisher = site.connect(), site.connect()
-        await subscriber.pipeline("SUBSCRIBE a", "PSUBSCRIBE a*", "SUBSCRIBE b")
-        await publisher.pipeline("PUBLISH a m", "PUBLISH a m", "PUBLISH c m")
-        expected = {
-            "connections": 2, "connections_accepted_total": 2, "subscribers": 1, "subscriptions": 3,
-            "messages_published_total": 3, "messages_delivered_total": 4,
-        }  # fmt: skip
-        assert {name: scrape(site, f"redis_{name}")[()] for name in expected} == expected
-
-    on_a_node(test)
+async def test_connections_and_messages_are_counted(site):
+    subscriber, publisher = site.connect(), site.connect()
+    await subscriber.pipeline("SUBSCRIBE a", "PSUBSCRIBE a*", "SUBSCRIBE b")
+    await publisher.pipeline("PUBLISH a m", "PUBLISH a m", "PUBLISH c m")
+    expected = {
+        "connections": 2, "connections_accepted_total": 2, "subscribers": 1, "subscriptions": 3,
+        "messages_published_total": 3, "messages_delivered_total": 4,
+    }  # fmt: skip
+    assert {name: scrape(site, f"redis_{name}")[()] for name in expected} == expected
 
 
-def test_command_begins_a_trace_that_holds_none_of_its_arguments():
-    async def test(site):
-        kept, client = record_spans(site), site.connect()
-        for command in ["SET secret secret", "AUTH secret", "PING", "secret"]:
-            await client(command)
-        put, command = kept.get_finished_spans()
-        assert (put.name, command.name, command.parent) == ("put", "redis SET", None)
-        assert put.parent.span_id == command.context.span_id
-        assert command.attributes["db.namespace"] == "default"
-        assert "secret" not in put.to_json() + command.to_json()
-
-    on_a_node(test)
+async def test_command_begins_a_trace_that_holds_none_of_its_arguments(site):
+    kept, client = record_spans(site), site.connect()
+    for command in ["SET secret secret", "AUTH secret", "PING", "secret"]:
+        await client(command)
+    put, command = kept.get_finished_spans()
+    assert (put.name, command.name, command.parent) == ("put", "redis SET", None)
+    assert put.parent.span_id == command.context.span_id
+    assert command.attributes["db.namespace"] == "default"
+    assert "secret" not in put.to_json() + command.to_json()
 
 
-def test_commands_of_a_pipeline_get_a_span_each_with_their_own_outcome():
-    async def test(site):
-        kept = record_spans(site)
-        replies = await site.connect().pipeline("SET a 1", ("GET", bytes(5_000)), "GET b")
-        assert (replies[0], replies[1].code, replies[2]) == (b"OK", "ERR", None)
-        spans = kept.get_finished_spans()
-        assert sorted((each.name, each.attributes.get("error.type", "")) for each in spans) == [
-            ("redis GET", ""), ("redis GET", "invalid_request"), ("redis SET", ""),
-        ]  # fmt: skip
-
-    on_a_node(test)
+async def test_commands_of_a_pipeline_get_a_span_each_with_their_own_outcome(site):
+    kept = record_spans(site)
+    replies = await site.connect().pipeline("SET a 1", ("GET", bytes(5_000)), "GET b")
+    assert (replies[0], replies[1].code, replies[2]) == (b"OK", "ERR", None)
+    spans = kept.get_finished_spans()
+    assert sorted((each.name, each.attributes.get("error.type", "")) for each in spans) == [
+        ("redis GET", ""), ("redis GET", "invalid_request"), ("redis SET", ""),
+    ]  # fmt: skip
 
 
 def test_standard_sampler_setting_turns_the_spans_off(monkeypatch):
@@ -135,18 +120,15 @@ def test_standard_sampler_setting_turns_the_spans_off(monkeypatch):
     on_a_node(test)
 
 
-def test_traced_command_gets_the_exception_of_its_step_and_can_be_abandoned():
+async def test_traced_command_gets_the_exception_of_its_step_and_can_be_abandoned(site):
     def command():
         try:
             yield "first"
         except TimeoutError:
             yield "second"
 
-    async def test(site):
-        kept = record_spans(site)
-        steps = with_span(command(), site.redis.host.begin_trace, "X", "default", is_alone=True)
-        assert (next(steps), steps.throw(TimeoutError())) == ("first", "second")
-        steps.close()
-        assert [each.attributes["error.type"] for each in kept.get_finished_spans()] == ["gone"]
-
-    on_a_node(test)
+    kept = record_spans(site)
+    steps = with_span(command(), site.redis.host.begin_trace, "X", "default", is_alone=True)
+    assert (next(steps), steps.throw(TimeoutError())) == ("first", "second")
+    steps.close()
+    assert [each.attributes["error.type"] for each in kept.get_finished_spans()] == ["gone"]

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from kvnode.redis.execution.refusals import REFUSED
 from kvnode.redis.execution.table import COMMANDS, SUBCOMMANDS, all_commands
-from tests.unit.redis.builders import on_a_node
 
 REDIS = set(Path(__file__).with_name("redis_7_2_commands.txt").read_text().upper().split())
 """The names of Redis 7.2's commands and subcommands, including those of Sentinel."""
@@ -27,15 +26,12 @@ def test_every_command_of_redis_is_served_or_refused() -> None:
     assert sorted(set(REFUSED_NAMES) - REDIS) == []
 
 
-def test_refused_command_gets_its_reason_and_the_connection_stays_open() -> None:
-    async def test(site) -> None:
-        redis = site.connect()
-        for why, names in REFUSED.items():
-            for name in names.split():
-                words = name.lower().split("|")
-                kind = "subcommand" if len(words) == 2 else "command"
-                reply = await redis(*words, "key")
-                assert reply.text == f"ERR unknown {kind} '{words[-1]}': {why}"
-        assert await redis("UNWATCH") == b"OK"
-
-    on_a_node(test)
+async def test_refused_command_gets_its_reason_and_the_connection_stays_open(site) -> None:
+    redis = site.connect()
+    for why, names in REFUSED.items():
+        for name in names.split():
+            words = name.lower().split("|")
+            kind = "subcommand" if len(words) == 2 else "command"
+            reply = await redis(*words, "key")
+            assert reply.text == f"ERR unknown {kind} '{words[-1]}': {why}"
+    assert await redis("UNWATCH") == b"OK"

@@ -32,27 +32,26 @@ def errors_in(reply) -> list[str]:
 @pytest.mark.parametrize(
     ("code", "word"), [(ErrorCode.UNAVAILABLE, "NOREPLICAS"), (ErrorCode.OVERLOADED, "TRYAGAIN")]
 )
-def test_error_invites_a_resend_only_if_its_pipeline_has_not_written(code, word) -> None:
-    async def test(site) -> None:
-        redis = site.connect()
-        fail_reads_of_a(site, code)
-        for pipeline, expected in {
-            "GET a, INCR b": "NOTAPPLIED",
-            "GET a, SELECT 0, INCR b": "NOTAPPLIED",
-            "INCR b, SELECT 0, GET a": "NOTAPPLIED",
-            "PUBLISH c m, GET a": "NOTAPPLIED",
-            "MULTI, GET a, INCR b, EXEC": "NOTAPPLIED",
-            "MULTI, INCR b, EXEC, GET a": "NOTAPPLIED",
-            "GET a": word,
-            "GET a, GET b": word,
-            "MULTI, GET a, GET b, EXEC": word,
-        }.items():
-            replies = await redis.pipeline(*pipeline.split(", "))
-            assert errors_in(replies) == [f"{expected} the reason"], pipeline
-        redis.send(packed("GET a") + packed("INCR b")[:-4])
-        assert (await redis.receive()).code == "NOTAPPLIED"
-
-    on_a_node(test)
+async def test_error_invites_a_resend_only_if_its_pipeline_has_not_written(
+    site, code, word
+) -> None:
+    redis = site.connect()
+    fail_reads_of_a(site, code)
+    for pipeline, expected in {
+        "GET a, INCR b": "NOTAPPLIED",
+        "GET a, SELECT 0, INCR b": "NOTAPPLIED",
+        "INCR b, SELECT 0, GET a": "NOTAPPLIED",
+        "PUBLISH c m, GET a": "NOTAPPLIED",
+        "MULTI, GET a, INCR b, EXEC": "NOTAPPLIED",
+        "MULTI, INCR b, EXEC, GET a": "NOTAPPLIED",
+        "GET a": word,
+        "GET a, GET b": word,
+        "MULTI, GET a, GET b, EXEC": word,
+    }.items():
+        replies = await redis.pipeline(*pipeline.split(", "))
+        assert errors_in(replies) == [f"{expected} the reason"], pipeline
+    redis.send(packed("GET a") + packed("INCR b")[:-4])
+    assert (await redis.receive()).code == "NOTAPPLIED"
 
 
 def test_wave_whose_latches_stay_busy_can_be_resent_unless_another_follows(monkeypatch) -> None:

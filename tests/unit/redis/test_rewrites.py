@@ -66,121 +66,102 @@ def before_the_write(monkeypatch, work):
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_concurrent_set_nx_has_one_winner(history, contention):
-    async def test(site):
-        redis = await absent_after(site, history)
-        replies = await at_once(site, [f"SET k {number} NX EX 1000" for number in range(8)])
-        assert sorted(replies, key=bool) == [None] * 7 + [b"OK"]
-        assert await redis("INCR k") == replies.index(b"OK") + 1
-        assert await redis("TTL k") > 0
-
-    on_a_node(test)
+async def test_concurrent_set_nx_has_one_winner(site, history, contention):
+    redis = await absent_after(site, history)
+    replies = await at_once(site, [f"SET k {number} NX EX 1000" for number in range(8)])
+    assert sorted(replies, key=bool) == [None] * 7 + [b"OK"]
+    assert await redis("INCR k") == replies.index(b"OK") + 1
+    assert await redis("TTL k") > 0
 
 
 @pytest.mark.parametrize("history", ["new key", "deleted counter"])
-def test_concurrent_appends_are_all_kept_and_one_getdel_returns_them(history, contention):
-    async def test(site):
-        await absent_after(site, history)
-        lengths = await at_once(site, [f"APPEND k {letter}" for letter in "abcdef"])
-        value = bytes(letter for _, letter in sorted(zip(lengths, b"abcdef", strict=True)))
-        assert sorted(await at_once(site, ["GETDEL k"] * 4), key=bool) == [None] * 3 + [value]
+async def test_concurrent_appends_are_all_kept_and_one_getdel_returns_them(
+    site, history, contention
+):
+    await absent_after(site, history)
+    lengths = await at_once(site, [f"APPEND k {letter}" for letter in "abcdef"])
+    value = bytes(letter for _, letter in sorted(zip(lengths, b"abcdef", strict=True)))
+    assert sorted(await at_once(site, ["GETDEL k"] * 4), key=bool) == [None] * 3 + [value]
 
-    on_a_node(test)
+
+async def test_getset_keeps_an_increment_that_arrives_between_its_read_and_its_write(
+    site, monkeypatch
+):
+    redis = site.connect()
+    await redis("INCRBY k 10")
+    lose_latches(monkeypatch)
+    before_the_write(monkeypatch, lambda: site.connect()("INCR k"))
+    assert await redis.pipeline("GETSET k 0", "GET k") == [b"10", b"1"]
 
 
-def test_getset_keeps_an_increment_that_arrives_between_its_read_and_its_write(monkeypatch):
-    async def test(site):
-        redis = site.connect()
-        await redis("INCRBY k 10")
+async def test_a_command_waits_for_the_lease_of_a_dead_node_to_expire(site):
+    redis = site.connect()
+    await redis("INCR k")
+    await on_lease(site, Action.PUT, ttl_ms=50)
+    assert await redis("GETDEL k") == b"1"
+    assert (await on_lease(site, Action.READ)).value is None
+
+
+async def test_a_lease_that_stays_taken_fails_only_the_commands_that_would_write(site, monkeypatch):
+    redis = site.connect()
+    await redis("INCR k")
+    await on_lease(site, Action.PUT)
+    assert await redis.pipeline("SET k 0 NX", "SET k 0 NX GET") == [None, b"1"]
+    monkeypatch.setattr(rewrites, "now_us", count(step=2_000_000).__next__)
+    replies = await at_once(site, ["GETDEL k", "APPEND k 1"])
+    assert [reply.code for reply in replies] == ["TRYAGAIN"] * 2
+    assert await redis("GET k") == b"1"
+
+
+async def test_a_holder_that_outlives_its_lease_is_no_winner_and_does_not_undo_the_next(
+    site, monkeypatch
+):
+    async def be_overtaken():
+        monkeypatch.undo()
         lose_latches(monkeypatch)
-        before_the_write(monkeypatch, lambda: site.connect()("INCR k"))
-        assert await redis.pipeline("GETSET k 0", "GET k") == [b"10", b"1"]
+        await on_lease(site, Action.DELETE)
+        assert await site.connect()("SET k second XX") == b"OK"
 
-    on_a_node(test)
-
-
-def test_a_command_waits_for_the_lease_of_a_dead_node_to_expire():
-    async def test(site):
-        redis = site.connect()
-        await redis("INCR k")
-        await on_lease(site, Action.PUT, ttl_ms=50)
-        assert await redis("GETDEL k") == b"1"
-        assert (await on_lease(site, Action.READ)).value is None
-
-    on_a_node(test)
+    redis = site.connect()
+    await redis("INCR k")
+    before_the_write(monkeypatch, be_overtaken)
+    assert (await redis("SET k first XX")).code == "UNCERTAIN"
+    assert await redis("GET k") == b"second"
 
 
-def test_a_lease_that_stays_taken_fails_only_the_commands_that_would_write(monkeypatch):
-    async def test(site):
-        redis = site.connect()
-        await redis("INCR k")
-        await on_lease(site, Action.PUT)
-        assert await redis.pipeline("SET k 0 NX", "SET k 0 NX GET") == [None, b"1"]
-        monkeypatch.setattr(rewrites, "now_us", count(step=2_000_000).__next__)
-        replies = await at_once(site, ["GETDEL k", "APPEND k 1"])
-        assert [reply.code for reply in replies] == ["TRYAGAIN"] * 2
-        assert await redis("GET k") == b"1"
+async def test_a_write_that_too_few_replicas_confirm_is_uncertain(site, monkeypatch):
+    async def add_replicas():
+        execute = rewrites.execute
 
-    on_a_node(test)
-
-
-def test_a_holder_that_outlives_its_lease_is_no_winner_and_does_not_undo_the_next(monkeypatch):
-    async def test(site):
-        async def be_overtaken():
+        def with_other_replicas(request):
             monkeypatch.undo()
-            lose_latches(monkeypatch)
-            await on_lease(site, Action.DELETE)
-            assert await site.connect()("SET k second XX") == b"OK"
+            return execute(request)
 
-        redis = site.connect()
-        await redis("INCR k")
-        before_the_write(monkeypatch, be_overtaken)
-        assert (await redis("SET k first XX")).code == "UNCERTAIN"
-        assert await redis("GET k") == b"second"
+        monkeypatch.setattr(rewrites, "execute", with_other_replicas)
+        monkeypatch.setattr(type(site.node.topology), "current_replicas", lambda *_: (1, 2, 3))
 
-    on_a_node(test)
-
-
-def test_a_write_that_too_few_replicas_confirm_is_uncertain(monkeypatch):
-    async def test(site):
-        async def add_replicas():
-            execute = rewrites.execute
-
-            def with_other_replicas(request):
-                monkeypatch.undo()
-                return execute(request)
-
-            monkeypatch.setattr(rewrites, "execute", with_other_replicas)
-            monkeypatch.setattr(type(site.node.topology), "current_replicas", lambda *_: (1, 2, 3))
-
-        redis = site.connect()
-        await redis("INCR k")
-        before_the_write(monkeypatch, add_replicas)
-        assert (await redis("SET k v XX")).code == "UNCERTAIN"
-        assert (await on_lease(site, Action.READ)).value is None
-
-    on_a_node(test)
+    redis = site.connect()
+    await redis("INCR k")
+    before_the_write(monkeypatch, add_replicas)
+    assert (await redis("SET k v XX")).code == "UNCERTAIN"
+    assert (await on_lease(site, Action.READ)).value is None
 
 
 @pytest.mark.parametrize("command", ["APPEND k x", "GETSET k 0"])
-def test_a_flush_is_not_followed_by_a_value_that_was_computed_before_it(command, monkeypatch):
-    async def test(site):
-        redis = site.connect()
-        await redis("INCR k")
-        before_the_write(monkeypatch, lambda: site.connect()("FLUSHDB"))
-        assert (await redis(command)).code == "ERR"
-        assert await redis("GET k") is None
+async def test_a_flush_is_not_followed_by_a_value_that_was_computed_before_it(
+    site, command, monkeypatch
+):
+    redis = site.connect()
+    await redis("INCR k")
+    before_the_write(monkeypatch, lambda: site.connect()("FLUSHDB"))
+    assert (await redis(command)).code == "ERR"
+    assert await redis("GET k") is None
 
-    on_a_node(test)
 
-
-def test_a_lease_is_hidden_from_scans_and_counts():
-    async def test(site):
-        await on_lease(site, Action.PUT)
-        assert await site.connect().pipeline("DBSIZE", "KEYS *") == [0, []]
-        assert not (await site.execute(ScanRequest("", ScanDetail.ITEMS))).keys
-
-    on_a_node(test)
+async def test_a_lease_is_hidden_from_scans_and_counts(site):
+    await on_lease(site, Action.PUT)
+    assert await site.connect().pipeline("DBSIZE", "KEYS *") == [0, []]
+    assert not (await site.execute(ScanRequest("", ScanDetail.ITEMS))).keys
 
 
 @pytest.mark.parametrize("bits", [0, 4, 10])

@@ -26,39 +26,33 @@ async def kill_when_busy(redis):
     return reply
 
 
-def test_nothing_leads_out_of_the_sandbox():
+@pytest.mark.site(**PATIENT)
+async def test_nothing_leads_out_of_the_sandbox(site):
     names = "io os debug package require module python load loadstring loadfile dofile print "
     names += "getfenv setfenv newproxy"
-
-    async def test(site):
-        redis = site.connect()
-        for name in names.split():
-            assert fails(await redis("EVAL", f"return {name}", 0), "nonexistent global"), name
-        for value in ("string.dump", "('').dump", "getmetatable('')", "getmetatable(_G)"):
-            assert await redis("EVAL", f"return not {value}", 0) == 1, value
-        assert fails(await redis("EVAL", b"\x1bLuaQ", 0), "bytecode is not accepted")
-        assert fails(await redis("EVAL", "return unpack({}, -2^31, 2^31 - 1)", 0), "too many")
-
-    on_a_node(test, **PATIENT)
+    redis = site.connect()
+    for name in names.split():
+        assert fails(await redis("EVAL", f"return {name}", 0), "nonexistent global"), name
+    for value in ("string.dump", "('').dump", "getmetatable('')", "getmetatable(_G)"):
+        assert await redis("EVAL", f"return not {value}", 0) == 1, value
+    assert fails(await redis("EVAL", b"\x1bLuaQ", 0), "bytecode is not accepted")
+    assert fails(await redis("EVAL", "return unpack({}, -2^31, 2^31 - 1)", 0), "too many")
 
 
-def test_a_script_leaves_nothing_for_the_next_one():
+@pytest.mark.site(**PATIENT)
+async def test_a_script_leaves_nothing_for_the_next_one(site):
     changes = (
         "x = 1", "_G.x = 1", "redis.call = nil", "string.x = 1", "cjson.x = 1", "tostring = 1",
         "rawset(_G, 'x', 1)", "setmetatable(_G, {})", "setmetatable(math, nil)",
     )  # fmt: skip
-
-    async def test(site):
-        redis = site.connect()
-        for script in changes:
-            assert fails(await redis("EVAL", script, 0), "readonly table"), script
-        leave = "table.insert(math, 1) ARGV.x = 1 redis.setresp(3) math.randomseed(1)"
-        look = "return {#math, ARGV.x or 0, type(redis.call('get', 'k')), math.random(2^30)}"
-        found = await redis.pipeline(*3 * [("EVAL", leave, 0), ("EVAL", look, 0)])
-        assert [each[:3] for each in found[1::2]] == 3 * [[0, 0, b"boolean"]]
-        assert len({each[3] for each in found[1::2]}) > 1
-
-    on_a_node(test, **PATIENT)
+    redis = site.connect()
+    for script in changes:
+        assert fails(await redis("EVAL", script, 0), "readonly table"), script
+    leave = "table.insert(math, 1) ARGV.x = 1 redis.setresp(3) math.randomseed(1)"
+    look = "return {#math, ARGV.x or 0, type(redis.call('get', 'k')), math.random(2^30)}"
+    found = await redis.pipeline(*3 * [("EVAL", leave, 0), ("EVAL", look, 0)])
+    assert [each[:3] for each in found[1::2]] == 3 * [[0, 0, b"boolean"]]
+    assert len({each[3] for each in found[1::2]}) > 1
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
@@ -77,68 +71,60 @@ def test_a_worker_can_open_no_file_and_has_no_secrets_of_the_node(monkeypatch):
     on_a_node(test, **PATIENT)
 
 
-def test_every_kind_of_endless_script_is_stopped_at_the_time_limit():
-    async def test(site):
-        replies = await asyncio.gather(*[site.connect()("EVAL", each, 0) for each in ENDLESS])
-        assert all(fails(reply, "ERR", "script_ms") for reply in replies), replies
-        assert not site.redis.host.workers.busy
-
-    on_a_node(test, script_ms=100)
+@pytest.mark.site(script_ms=100)
+async def test_every_kind_of_endless_script_is_stopped_at_the_time_limit(site):
+    replies = await asyncio.gather(*[site.connect()("EVAL", each, 0) for each in ENDLESS])
+    assert all(fails(reply, "ERR", "script_ms") for reply in replies), replies
+    assert not site.redis.host.workers.busy
 
 
-def test_other_clients_are_served_during_a_slow_script_and_killing_it_undoes_its_write():
-    async def test(site):
-        redis, script = site.connect(), f"redis.call('set', KEYS[1], 1) {ENDLESS[3]}"
-        slow = asyncio.ensure_future(site.connect()("EVAL", script, 1, "k"))
-        await until(lambda: any(each.is_demoted for each in site.redis.host.workers.busy))
-        assert await redis.pipeline("GET j", "INCR other", ("EVAL", "return 1", 0)) == [None, 1, 1]
-        assert await kill_when_busy(redis) == b"OK"
-        assert fails(await slow, "ERR", "SCRIPT KILL")
-        assert await redis("GET", "k") is None
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_other_clients_are_served_during_a_slow_script_and_killing_it_undoes_its_write(site):
+    redis, script = site.connect(), f"redis.call('set', KEYS[1], 1) {ENDLESS[3]}"
+    slow = asyncio.ensure_future(site.connect()("EVAL", script, 1, "k"))
+    await until(lambda: any(each.is_demoted for each in site.redis.host.workers.busy))
+    assert await redis.pipeline("GET j", "INCR other", ("EVAL", "return 1", 0)) == [None, 1, 1]
+    assert await kill_when_busy(redis) == b"OK"
+    assert fails(await slow, "ERR", "SCRIPT KILL")
+    assert await redis("GET", "k") is None
 
 
-def test_a_locked_script_that_has_written_cannot_be_killed_and_ends_as_uncertain():
-    async def test(site):
-        redis, busy = site.connect(), site.redis.host.workers.busy
-        script = "redis.call('set', KEYS[1], 1) while true do end"
-        slow = asyncio.ensure_future(site.connect()("EVAL", script, 2, "a", "b"))
-        await until(lambda: busy and busy[0].has_written)
-        assert fails(await kill_when_busy(redis), "UNKILLABLE")
-        busy[0]._process.kill()
-        assert fails(await slow, "UNCERTAIN", "interpreter ended")
-        assert await redis("EVAL", "return redis.call('get', KEYS[1])", 2, "a", "b") == b"1"
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_a_locked_script_that_has_written_cannot_be_killed_and_ends_as_uncertain(site):
+    redis, busy = site.connect(), site.redis.host.workers.busy
+    script = "redis.call('set', KEYS[1], 1) while true do end"
+    slow = asyncio.ensure_future(site.connect()("EVAL", script, 2, "a", "b"))
+    await until(lambda: busy and busy[0].has_written)
+    assert fails(await kill_when_busy(redis), "UNKILLABLE")
+    busy[0]._process.kill()
+    assert fails(await slow, "UNCERTAIN", "interpreter ended")
+    assert await redis("EVAL", "return redis.call('get', KEYS[1])", 2, "a", "b") == b"1"
 
 
 @pytest.mark.threshold("Limits.script_bytes", lowered=True)
-def test_memory_and_depth_are_limited():
+@pytest.mark.site(script_bytes=4 << 20, **PATIENT)
+async def test_memory_and_depth_are_limited(site):
     greedy = (
         "return string.rep('x', 2^30)",
         "local t = {} for i = 1, 2^30 do t[i] = i end",
         "local t = {string.rep('x', 1000)} for _ = 1, 50 do t = {t, t} end return t",
     )
-
-    async def test(site):
-        redis = site.connect()
-        for script in greedy:
-            assert fails(await redis("EVAL", script, 0), "script_bytes"), script
-        assert fails(await redis("EVAL", "return 1", 0, bytes(5 << 20)), "script_bytes")
-        assert fails(await redis("EVAL", "local function f() f() end f()", 0), "stack overflow")
-        reply = await redis("EVAL", "local t = {} t[1] = t return t", 0)
-        while isinstance(reply, list):
-            (reply,) = reply
-        assert fails(reply, "stack limit")
-        garbage = "for i = 1, 2000 do local _ = string.rep('x', 10000) .. i end return 1"
-        assert await redis("EVAL", garbage, 0) == 1
-        assert fails(await redis("EVAL", bytes(2 << 20), 0), "a script must be at most")
-
-    on_a_node(test, script_bytes=4 << 20, **PATIENT)
+    redis = site.connect()
+    for script in greedy:
+        assert fails(await redis("EVAL", script, 0), "script_bytes"), script
+    assert fails(await redis("EVAL", "return 1", 0, bytes(5 << 20)), "script_bytes")
+    assert fails(await redis("EVAL", "local function f() f() end f()", 0), "stack overflow")
+    reply = await redis("EVAL", "local t = {} t[1] = t return t", 0)
+    while isinstance(reply, list):
+        (reply,) = reply
+    assert fails(reply, "stack limit")
+    garbage = "for i = 1, 2000 do local _ = string.rep('x', 10000) .. i end return 1"
+    assert await redis("EVAL", garbage, 0) == 1
+    assert fails(await redis("EVAL", bytes(2 << 20), 0), "a script must be at most")
 
 
-def test_a_script_cannot_catch_the_memory_limit():
+@pytest.mark.site(script_bytes=4 << 20, **PATIENT)
+async def test_a_script_cannot_catch_the_memory_limit(site):
     functions = """
         local function greedy() return string.rep('x', 7e7) end
         local function delete() redis.call('del', 'k') end
@@ -152,20 +138,17 @@ def test_a_script_cannot_catch_the_memory_limit():
         "pcall(table.sort, {1, 2}, greedy)",
         "pcall(cjson.decode, redis.call('get', 'k'))",
     )
-
-    async def test(site):
-        redis = site.connect()
-        await redis("SET", "k", "[" + 100_000 * "[1]," + "1]")
-        for attempt in attempts:
-            reply = await redis("EVAL", f"{functions} {attempt} delete()", 0)
-            assert fails(reply, "ERR", "script_bytes"), attempt
-        assert await redis("EXISTS", "k") == 1
-        assert fails(await redis("SCRIPT", "LOAD", 60_000 * "f=function()end "), "script_bytes")
-
-    on_a_node(test, script_bytes=4 << 20, **PATIENT)
+    redis = site.connect()
+    await redis("SET", "k", "[" + 100_000 * "[1]," + "1]")
+    for attempt in attempts:
+        reply = await redis("EVAL", f"{functions} {attempt} delete()", 0)
+        assert fails(reply, "ERR", "script_bytes"), attempt
+    assert await redis("EXISTS", "k") == 1
+    assert fails(await redis("SCRIPT", "LOAD", 60_000 * "f=function()end "), "script_bytes")
 
 
-def test_a_script_can_catch_its_own_errors():
+@pytest.mark.site(**PATIENT)
+async def test_a_script_can_catch_its_own_errors(site):
     cases = {
         "return {xpcall(function() error('a', 0) end, string.upper)}": [None, b"A"],
         "return {coroutine.resume(coroutine.create(function(x) error(x, 0) end), 'a')}": [
@@ -174,23 +157,17 @@ def test_a_script_can_catch_its_own_errors():
         "local f = coroutine.wrap(function(x) error(coroutine.yield(x + 1), 0) end) "
         "return {f(1), pcall(function() f('a') end)}": [2, None, b"user_script:1: a"],
     }  # fmt: skip
-
-    async def test(site):
-        for script, reply in cases.items():
-            assert await site.connect()("EVAL", script, 0) == reply, script
-
-    on_a_node(test, **PATIENT)
+    for script, reply in cases.items():
+        assert await site.connect()("EVAL", script, 0) == reply, script
 
 
-def test_a_pattern_that_can_crash_the_interpreter_fails_only_its_script():
-    async def test(site):
-        redis = site.connect()
-        deep = "return string.find(string.rep('a', 1e6), string.rep('a?', 1e6))"
-        reply = await redis("EVAL", deep, 0)
-        assert fails(reply, "interpreter ended") or reply == 1  # It depends on the stack's size.
-        assert await redis("EVAL", "return 1", 0) == 1
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_a_pattern_that_can_crash_the_interpreter_fails_only_its_script(site):
+    redis = site.connect()
+    deep = "return string.find(string.rep('a', 1e6), string.rep('a?', 1e6))"
+    reply = await redis("EVAL", deep, 0)
+    assert fails(reply, "interpreter ended") or reply == 1  # It depends on the stack's size.
+    assert await redis("EVAL", "return 1", 0) == 1
 
 
 def test_scripts_wait_for_a_worker_and_one_user_cannot_take_them_all(monkeypatch):

@@ -28,31 +28,25 @@ async def scan_all(db, *options):
         cursors.append(cursor)
 
 
-def test_empty_database_has_no_keys():
-    async def test(site):
-        db = site.connect()
-        assert await db.pipeline("KEYS *", "DBSIZE", "RANDOMKEY") == [[], 0, None]
-        assert (await scan_all(db))[0] == []
-
-    on_a_node(test)
+async def test_empty_database_has_no_keys(site):
+    db = site.connect()
+    assert await db.pipeline("KEYS *", "DBSIZE", "RANDOMKEY") == [[], 0, None]
+    assert (await scan_all(db))[0] == []
 
 
-def test_scan_returns_each_key_once_with_cursors_that_fit_a_double():
-    async def test(site):
-        db = await filled(site)
-        found, cursors = await scan_all(db)
-        assert found == KEYS
-        assert len(cursors) >= len(KEYS) // 10 - 1
-        assert cursors == sorted(cursors)
-        assert cursors[-1] < 2**53
-        assert (await scan_all(db, "count", 1000, "TYPE", "STRING"))[0] == KEYS
-        assert (await scan_all(db, "MATCH", "[ab]:3"))[0] == [b"a:3", b"b:3"]
-        assert (await scan_all(db, "MATCH", "c:*", "COUNT", 7))[0] == KEYS[80:]
-        assert await db("SCAN 0 TYPE hash") == [b"0", []]
-        assert await db("DBSIZE") == len(KEYS)
-        assert sorted(await db("KEYS", "*:1")) == [b"a:1", b"b:1", b"c:1"]
-
-    on_a_node(test)
+async def test_scan_returns_each_key_once_with_cursors_that_fit_a_double(site):
+    db = await filled(site)
+    found, cursors = await scan_all(db)
+    assert found == KEYS
+    assert len(cursors) >= len(KEYS) // 10 - 1
+    assert cursors == sorted(cursors)
+    assert cursors[-1] < 2**53
+    assert (await scan_all(db, "count", 1000, "TYPE", "STRING"))[0] == KEYS
+    assert (await scan_all(db, "MATCH", "[ab]:3"))[0] == [b"a:3", b"b:3"]
+    assert (await scan_all(db, "MATCH", "c:*", "COUNT", 7))[0] == KEYS[80:]
+    assert await db("SCAN 0 TYPE hash") == [b"0", []]
+    assert await db("DBSIZE") == len(KEYS)
+    assert sorted(await db("KEYS", "*:1")) == [b"a:1", b"b:1", b"c:1"]
 
 
 def test_keys_with_the_same_position_are_returned_together(monkeypatch):
@@ -91,23 +85,17 @@ def test_user_with_prefix_rights_learns_nothing_about_other_keys(
     on_a_node(test)
 
 
-def test_user_who_may_read_nothing_is_denied():
-    async def test(site):
-        db = connect_as_user(site, Right(Role.WRITE))
-        replies = await db.pipeline("SCAN 0", "KEYS *", "DBSIZE", "RANDOMKEY")
-        assert {reply.code for reply in replies} == {"NOPERM"}
-
-    on_a_node(test)
+async def test_user_who_may_read_nothing_is_denied(site):
+    db = connect_as_user(site, Right(Role.WRITE))
+    replies = await db.pipeline("SCAN 0", "KEYS *", "DBSIZE", "RANDOMKEY")
+    assert {reply.code for reply in replies} == {"NOPERM"}
 
 
-def test_randomkey_returns_every_key_of_a_small_database():
-    async def test(site):
-        db, seen = await filled(site, KEYS[:3]), set()
-        while len(seen) < 3:
-            seen.add(await db("RANDOMKEY"))
-        assert sorted(seen) == KEYS[:3]
-
-    on_a_node(test)
+async def test_randomkey_returns_every_key_of_a_small_database(site):
+    db, seen = await filled(site, KEYS[:3]), set()
+    while len(seen) < 3:
+        seen.add(await db("RANDOMKEY"))
+    assert sorted(seen) == KEYS[:3]
 
 
 def test_keys_above_its_limit_names_scan(monkeypatch):
@@ -121,20 +109,17 @@ def test_keys_above_its_limit_names_scan(monkeypatch):
     on_a_node(test)
 
 
-def test_cursor_from_before_a_flush_finds_no_old_keys():
-    async def test(site):
-        db = await filled(site)
-        cursor, _ = await db("SCAN 0")
-        other = site.connect()
-        other.send(b"FLUSHDB\r\n")
-        assert await db("DBSIZE") in (0, len(KEYS))
-        await other.receive()
-        assert (await db("SCAN", cursor))[1] == []
-
-    on_a_node(test)
+async def test_cursor_from_before_a_flush_finds_no_old_keys(site):
+    db = await filled(site)
+    cursor, _ = await db("SCAN 0")
+    other = site.connect()
+    other.send(b"FLUSHDB\r\n")
+    assert await db("DBSIZE") in (0, len(KEYS))
+    await other.receive()
+    assert (await db("SCAN", cursor))[1] == []
 
 
-def test_invalid_arguments_get_the_errors_of_redis():
+async def test_invalid_arguments_get_the_errors_of_redis(site):
     errors = {
         "SCAN x": "ERR invalid cursor",
         "SCAN -1": "ERR invalid cursor",
@@ -145,10 +130,6 @@ def test_invalid_arguments_get_the_errors_of_redis():
         "SCAN 0 LIMIT 1": "ERR syntax error",
         f"KEYS {'*' * 8193}": "ERR a pattern must be at most 8,192 bytes, got 8,193",
     }
-
-    async def test(site):
-        db = site.connect()
-        assert [reply.text for reply in await db.pipeline(*errors)] == list(errors.values())
-        assert await db("KEYS", "k" * 8000) == []
-
-    on_a_node(test)
+    db = site.connect()
+    assert [reply.text for reply in await db.pipeline(*errors)] == list(errors.values())
+    assert await db("KEYS", "k" * 8000) == []

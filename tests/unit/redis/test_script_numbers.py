@@ -121,7 +121,8 @@ def test_a_command_gets_the_same_number_as_on_redis_in_the_notation_of_7_2(evalu
         assert ours == float_text(float(theirs) or 0.0), text
 
 
-def test_scripts_return_the_numbers_that_redis_7_2_returns():
+@pytest.mark.site(script_ms=120_000, timeout_ms=60_000)
+async def test_scripts_return_the_numbers_that_redis_7_2_returns(site):
     echoed = (
         "0.00001", "0.000001", "1e-7", "1.5e-6", "0.0012345678", "1.2345678e-4", "1234.1234567",
         "1.23451234567e+4", "4611686018427387904", "4611686018427389000", "5e+18", "5e-324", "-inf",
@@ -133,13 +134,9 @@ def test_scripts_return_the_numbers_that_redis_7_2_returns():
         "local x = tonumber('-0') return {redis.call('echo', x), {double = x}}": [b"0", b"-0"],
         "return cjson.encode({[2^40] = 1})": b'{"1099511627776":1}',
     }
-
-    async def test(site):
-        redis = site.connect()
-        for script, reply in cases.items():
-            assert await redis("EVAL", script, 0) == reply, script
-        both = "local x = tonumber(ARGV[1]) return {redis.call('echo', x), {double = x}}"
-        for text in echoed:
-            assert await redis("EVAL", both, 0, text) == 2 * [text.encode()]
-
-    on_a_node(test, script_ms=120_000, timeout_ms=60_000)
+    redis = site.connect()
+    for script, reply in cases.items():
+        assert await redis("EVAL", script, 0) == reply, script
+    both = "local x = tonumber(ARGV[1]) return {redis.call('echo', x), {double = x}}"
+    for text in echoed:
+        assert await redis("EVAL", both, 0, text) == 2 * [text.encode()]

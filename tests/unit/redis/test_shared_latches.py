@@ -20,13 +20,12 @@ from tests.unit.redis.builders import on_a_node
         (("GET k", "ZCARD k", "LLEN k"), [None, 0, 0]),
     ],
 )
-def test_an_emptied_set_is_absent_for_all_concurrent_commands(commands, replies) -> None:
-    async def test(site) -> None:
-        client = site.connect()
-        assert await client.pipeline("SADD k a", "SREM k a") == [1, 1]
-        assert await client.pipeline(*commands) == replies
-
-    on_a_node(test)
+async def test_an_emptied_set_is_absent_for_all_concurrent_commands(
+    site, commands, replies
+) -> None:
+    client = site.connect()
+    assert await client.pipeline("SADD k a", "SREM k a") == [1, 1]
+    assert await client.pipeline(*commands) == replies
 
 
 def test_only_one_of_two_elements_with_the_same_register_changes_a_hyperloglog() -> None:

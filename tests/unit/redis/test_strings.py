@@ -115,28 +115,23 @@ async def check(redis, script):
 
 @pytest.mark.parametrize("was_a_counter", [False, True], ids=["new key", "former counter"])
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_commands_reply_as_redis_does(name, was_a_counter):
-    async def test(site):
-        redis = site.connect()
-        if was_a_counter:
-            await check(redis, [("INCRBY k 7", 7), ("DEL k", 1)])
-        await check(redis, SCRIPTS[name])
-
-    on_a_node(test)
+async def test_commands_reply_as_redis_does(site, name, was_a_counter):
+    redis = site.connect()
+    if was_a_counter:
+        await check(redis, [("INCRBY k 7", 7), ("DEL k", 1)])
+    await check(redis, SCRIPTS[name])
 
 
-def test_the_default_ttl_applies_unless_a_command_sets_or_keeps_another():
-    async def test(site):
-        redis = site.connect()
-        commands = ["SET a 1", "SETNX b 1", "INCR c", "APPEND d 1", "MSET e 1", "GETSET c 5"]
-        await redis.pipeline(*commands)
-        for key in "abcde":
-            assert 90_000 < await redis("TTL", key) <= 100_000
-        for key in "ac":
-            await check(redis, [(f"PERSIST {key}", 1), (f"APPEND {key} 1", 2), (f"TTL {key}", -1)])
-        await check(redis, [("RENAME a f", OK), ("COPY f g", 1), ("TTL f", -1), ("TTL g", -1)])
-
-    on_a_node(test, topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1, ttl_s=100_000)]))
+@pytest.mark.site(topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1, ttl_s=100_000)]))
+async def test_the_default_ttl_applies_unless_a_command_sets_or_keeps_another(site):
+    redis = site.connect()
+    commands = ["SET a 1", "SETNX b 1", "INCR c", "APPEND d 1", "MSET e 1", "GETSET c 5"]
+    await redis.pipeline(*commands)
+    for key in "abcde":
+        assert 90_000 < await redis("TTL", key) <= 100_000
+    for key in "ac":
+        await check(redis, [(f"PERSIST {key}", 1), (f"APPEND {key} 1", 2), (f"TTL {key}", -1)])
+    await check(redis, [("RENAME a f", OK), ("COPY f g", 1), ("TTL f", -1), ("TTL g", -1)])
 
 
 @pytest.mark.parametrize(
@@ -148,28 +143,22 @@ def test_the_default_ttl_applies_unless_a_command_sets_or_keeps_another():
     ],
     ids=["empty", "long", "reserved"],
 )
-def test_a_command_with_an_invalid_key_has_no_effect(key, text):
-    async def test(site):
-        redis = site.connect()
-        await redis("SET a 1")
-        commands = [
-            ("GET", key), ("SET", key, 1), ("SETNX", key, 1), ("INCR", key), ("EXPIRE", key, 1),
-            ("MSET", "a", 2, key, 2), ("DEL", "a", key), ("RENAME", "a", key), ("MGET", "a", key),
-        ]  # fmt: skip
-        await check(redis, [(command, Error(f"ERR {text}")) for command in commands])
-        assert await redis("GET a") == b"1"
-
-    on_a_node(test)
+async def test_a_command_with_an_invalid_key_has_no_effect(site, key, text):
+    redis = site.connect()
+    await redis("SET a 1")
+    commands = [
+        ("GET", key), ("SET", key, 1), ("SETNX", key, 1), ("INCR", key), ("EXPIRE", key, 1),
+        ("MSET", "a", 2, key, 2), ("DEL", "a", key), ("RENAME", "a", key), ("MGET", "a", key),
+    ]  # fmt: skip
+    await check(redis, [(command, Error(f"ERR {text}")) for command in commands])
+    assert await redis("GET a") == b"1"
 
 
-def test_pipelined_increments_may_add_up_to_more_than_one_writers_total():
-    async def test(site):
-        redis, amount = site.connect(), 10**18 - 1
-        await redis("SET", "k", -9 * amount)
-        replies = await redis.pipeline(*[f"INCRBY k {amount}"] * 18)
-        assert replies == [amount * times for times in range(-8, 10)]
-
-    on_a_node(test)
+async def test_pipelined_increments_may_add_up_to_more_than_one_writers_total(site):
+    redis, amount = site.connect(), 10**18 - 1
+    await redis("SET", "k", -9 * amount)
+    replies = await redis.pipeline(*[f"INCRBY k {amount}"] * 18)
+    assert replies == [amount * times for times in range(-8, 10)]
 
 
 def test_a_former_counter_keeps_the_spelling_of_a_number():
@@ -177,20 +166,14 @@ def test_a_former_counter_keeps_the_spelling_of_a_number():
     on_a_node(lambda site: check(site.connect(), [*script, ("GET k", b"0070")]))
 
 
-def test_msetnx_refuses_several_keys():
-    async def test(site):
-        redis = site.connect()
-        assert "cannot write several keys atomically" in (await redis("MSETNX a 1 b 2")).text
-        assert await redis("EXISTS a b") == 0
-
-    on_a_node(test)
+async def test_msetnx_refuses_several_keys(site):
+    redis = site.connect()
+    assert "cannot write several keys atomically" in (await redis("MSETNX a 1 b 2")).text
+    assert await redis("EXISTS a b") == 0
 
 
-def test_commands_take_more_keys_than_one_step_has_requests():
-    async def test(site):
-        redis, keys = site.connect(), [b"%d" % number for number in range(600)]
-        assert await redis("MSET", *(each for key in keys for each in (key, key))) == OK
-        assert await redis("MGET", *keys) == keys
-        assert await redis.pipeline(("DEL", *keys), ("EXISTS", *keys)) == [600, 0]
-
-    on_a_node(test)
+async def test_commands_take_more_keys_than_one_step_has_requests(site):
+    redis, keys = site.connect(), [b"%d" % number for number in range(600)]
+    assert await redis("MSET", *(each for key in keys for each in (key, key))) == OK
+    assert await redis("MGET", *keys) == keys
+    assert await redis.pipeline(("DEL", *keys), ("EXISTS", *keys)) == [600, 0]

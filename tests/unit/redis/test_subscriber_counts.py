@@ -36,34 +36,30 @@ async def with_peer(site):
 
 
 @pytest.mark.parametrize("slot_map", ["SLOTS", "SHARDS", "NODES"])
-def test_only_the_connections_of_a_cluster_client_get_the_count_of_one_node(slot_map):
-    async def test(site):
-        await with_peer(site)
-        same, library, machine = site.connect(), site.connect(), site.connect(host="127.0.0.2")
-        await library("CLIENT SETINFO LIB-NAME other")
-        assert await same("PUBSUB SHARDNUMSUB c s") == [b"c", 0, b"s", 2]
-        await site.connect()("CLUSTER", slot_map)
-        counts = [(await each("PUBSUB NUMSUB c"))[1] for each in (same, library, machine)]
-        assert counts == [1, 2, 2]
-
-    on_a_node(test, topology(3))
+@pytest.mark.site(topology(3))
+async def test_only_the_connections_of_a_cluster_client_get_the_count_of_one_node(site, slot_map):
+    await with_peer(site)
+    same, library, machine = site.connect(), site.connect(), site.connect(host="127.0.0.2")
+    await library("CLIENT SETINFO LIB-NAME other")
+    assert await same("PUBSUB SHARDNUMSUB c s") == [b"c", 0, b"s", 2]
+    await site.connect()("CLUSTER", slot_map)
+    counts = [(await each("PUBSUB NUMSUB c"))[1] for each in (same, library, machine)]
+    assert counts == [1, 2, 2]
 
 
-def test_peers_remember_a_cluster_client_until_it_has_left(monkeypatch):
-    async def test(site):
-        peer, host, redis = await with_peer(site), site.redis.host, site.connect()
-        monkeypatch.setattr(subscriber_counts, "monotonic", lambda: now)
-        now = 0
-        await redis("CLUSTER SLOTS")
-        now += 2 * FORGET_S
-        renew_cluster_clients(host)
-        host.cluster_clients = ClusterClients()  # The node has restarted.
-        assert await redis("PUBSUB NUMSUB c") == [b"c", 1]
-        now += FORGET_S
-        renew_cluster_clients(peer)
-        assert await redis("PUBSUB NUMSUB c") == [b"c", 2]
-
-    on_a_node(test, topology(3))
+@pytest.mark.site(topology(3))
+async def test_peers_remember_a_cluster_client_until_it_has_left(site, monkeypatch):
+    peer, host, redis = await with_peer(site), site.redis.host, site.connect()
+    monkeypatch.setattr(subscriber_counts, "monotonic", lambda: now)
+    now = 0
+    await redis("CLUSTER SLOTS")
+    now += 2 * FORGET_S
+    renew_cluster_clients(host)
+    host.cluster_clients = ClusterClients()  # The node has restarted.
+    assert await redis("PUBSUB NUMSUB c") == [b"c", 1]
+    now += FORGET_S
+    renew_cluster_clients(peer)
+    assert await redis("PUBSUB NUMSUB c") == [b"c", 2]
 
 
 @pytest.mark.threshold("kvnode.redis.commands.subscriber_counts.ORIGINS_MAX", lowered=True)

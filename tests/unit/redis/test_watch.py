@@ -47,22 +47,20 @@ async def commit(redis, *commands):
     return (await redis.pipeline("MULTI", *commands, "EXEC"))[-1]
 
 
-def test_exec_runs_only_if_the_watched_key_is_unchanged():
-    async def test(site):
-        redis, other = site.connect(), site.connect()
-        for number, (*lists, runs) in enumerate(2 * CHANGES):
-            key = f"key{number}"
-            before, reads, changes = (
-                [line.replace(" k", f" {key}", 1) for line in each] for each in lists
-            )
-            await redis.pipeline(*before, f"WATCH {key}", *reads)
-            await other.pipeline(*changes)
-            written = key if number < len(CHANGES) else f"{key}:second"
-            reply = await commit(redis, f"SET {written} done")
-            assert reply == ([b"OK"] if runs else None), (number, lists)
-            assert (await redis("MGET", written) == [b"done"]) == runs
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_exec_runs_only_if_the_watched_key_is_unchanged(site):
+    redis, other = site.connect(), site.connect()
+    for number, (*lists, runs) in enumerate(2 * CHANGES):
+        key = f"key{number}"
+        before, reads, changes = (
+            [line.replace(" k", f" {key}", 1) for line in each] for each in lists
+        )
+        await redis.pipeline(*before, f"WATCH {key}", *reads)
+        await other.pipeline(*changes)
+        written = key if number < len(CHANGES) else f"{key}:second"
+        reply = await commit(redis, f"SET {written} done")
+        assert reply == ([b"OK"] if runs else None), (number, lists)
+        assert (await redis("MGET", written) == [b"done"]) == runs
 
 
 @pytest.mark.threshold("kvnode.redis.isolation.watching.COMPARED_MEMBERS", lowered=True)
@@ -84,30 +82,26 @@ def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(mo
     on_a_node(test, **PATIENT)
 
 
-def test_the_watch_ends_with_exec_discard_unwatch_and_reset():
-    async def test(site):
-        redis = site.connect()
-        refused = ["MULTI", "NOTHING", "EXEC"]
-        for ending in (["MULTI", "EXEC"], ["MULTI", "DISCARD"], refused, ["UNWATCH"], ["RESET"]):
-            await redis.pipeline("WATCH k", "INCR k", *ending)
-            assert await commit(redis, "PING") == [b"PONG"], ending
-        await redis.pipeline("WATCH k", "INCR k", "WATCH k")
-        assert await commit(redis, "UNWATCH") is None
-        assert fails((await redis.pipeline("MULTI", "WATCH k"))[1], "WATCH inside MULTI")
-        assert await redis("EXEC") == []
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_the_watch_ends_with_exec_discard_unwatch_and_reset(site):
+    redis = site.connect()
+    refused = ["MULTI", "NOTHING", "EXEC"]
+    for ending in (["MULTI", "EXEC"], ["MULTI", "DISCARD"], refused, ["UNWATCH"], ["RESET"]):
+        await redis.pipeline("WATCH k", "INCR k", *ending)
+        assert await commit(redis, "PING") == [b"PONG"], ending
+    await redis.pipeline("WATCH k", "INCR k", "WATCH k")
+    assert await commit(redis, "UNWATCH") is None
+    assert fails((await redis.pipeline("MULTI", "WATCH k"))[1], "WATCH inside MULTI")
+    assert await redis("EXEC") == []
 
 
-def test_a_key_stays_watched_in_its_own_database():
-    async def test(site):
-        redis = site.connect()
-        await redis.pipeline("WATCH k", "SELECT 1", "SET k 1")
-        assert await commit(redis, "INCR k", "SELECT 0", "INCR k") == [2, b"OK", 1]
-        await redis.pipeline("WATCH k", "INCR k", "SELECT 1")
-        assert await commit(redis, "PING") is None
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_a_key_stays_watched_in_its_own_database(site):
+    redis = site.connect()
+    await redis.pipeline("WATCH k", "SELECT 1", "SET k 1")
+    assert await commit(redis, "INCR k", "SELECT 0", "INCR k") == [2, b"OK", 1]
+    await redis.pipeline("WATCH k", "INCR k", "SELECT 1")
+    assert await commit(redis, "PING") is None
 
 
 def test_a_watch_that_failed_or_outgrew_its_limit_runs_nothing(monkeypatch):
@@ -141,14 +135,12 @@ def test_concurrent_transactions_and_scripts_lose_no_update():
     on_a_node(test, **PATIENT)
 
 
-def test_a_script_in_a_watched_transaction_uses_the_locks_of_that_transaction():
-    async def test(site):
-        redis = site.connect()
-        await redis("WATCH", "a")
-        scripts = ("EVAL", INCREMENT, 2, "a", "b"), ("EVAL", INCREMENT, 1, "a")
-        assert await commit(redis, *scripts) == [1, 2]
-
-    on_a_node(test, **PATIENT)
+@pytest.mark.site(**PATIENT)
+async def test_a_script_in_a_watched_transaction_uses_the_locks_of_that_transaction(site):
+    redis = site.connect()
+    await redis("WATCH", "a")
+    scripts = ("EVAL", INCREMENT, 2, "a", "b"), ("EVAL", INCREMENT, 1, "a")
+    assert await commit(redis, *scripts) == [1, 2]
 
 
 @pytest.mark.parametrize(
@@ -159,14 +151,13 @@ def test_a_script_in_a_watched_transaction_uses_the_locks_of_that_transaction():
         ("SADD k a", "PING", "PING", [b"OK"]),
     ],
 )
-def test_a_read_that_met_another_type_hides_no_change(before, between, after, result) -> None:
-    async def test(site) -> None:
-        client, other = site.connect(), site.connect()
-        await other(before)
-        await client("WATCH k")
-        await other(between)
-        assert (await client("GET k")).code == "WRONGTYPE"
-        await other(after)
-        assert (await client.pipeline("MULTI", "SET k 1", "EXEC"))[-1] == result
-
-    on_a_node(test)
+async def test_a_read_that_met_another_type_hides_no_change(
+    site, before, between, after, result
+) -> None:
+    client, other = site.connect(), site.connect()
+    await other(before)
+    await client("WATCH k")
+    await other(between)
+    assert (await client("GET k")).code == "WRONGTYPE"
+    await other(after)
+    assert (await client.pipeline("MULTI", "SET k 1", "EXEC"))[-1] == result

@@ -108,90 +108,71 @@ async def end_of(stream: ClientEnd) -> Status:
     return Status(Code.OK, "")
 
 
-def test_listener_serves_a_single_stream_connection_itself() -> None:
-    async def test() -> None:
-        async with House() as house:
-            stream = await house.dial()
-            for message in (b"one", b"", bytes(3 << 20)):
-                await stream.write(message)
-                assert await stream.read() == message
-            stream.cancel()
-            await house.ended.wait()
-            assert house.is_own == [True]
-
-    run(test)
+async def test_listener_serves_a_single_stream_connection_itself() -> None:
+    async with House() as house:
+        stream = await house.dial()
+        for message in (b"one", b"", bytes(3 << 20)):
+            await stream.write(message)
+            assert await stream.read() == message
+        stream.cancel()
+        await house.ended.wait()
+        assert house.is_own == [True]
 
 
-def test_standard_grpc_clients_reach_streaming_and_unary_methods() -> None:
-    async def test() -> None:
-        async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
-            talk: Any = channel.stream_stream(TALK)
-            calls = [talk() for _ in range(3)]  # over one connection
-            for number, call in enumerate(calls):
-                await call.write(bytes([number]) * (1 << 20))
-            for number, call in enumerate(calls):
-                assert await call.read() == bytes([number]) * (1 << 20)
-                await call.done_writing()
-                assert await call.code() is grpc.StatusCode.OK
-            assert house.is_own == [False] * 3
-            send: Any = channel.unary_unary("/test.Echo/Say")
-            assert await send(b"\xff") == b"\xff"
-            assert (
-                await call_unary(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S) == b"x"
-            )
-
-    run(test)
+async def test_standard_grpc_clients_reach_streaming_and_unary_methods() -> None:
+    async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
+        talk: Any = channel.stream_stream(TALK)
+        calls = [talk() for _ in range(3)]  # over one connection
+        for number, call in enumerate(calls):
+            await call.write(bytes([number]) * (1 << 20))
+        for number, call in enumerate(calls):
+            assert await call.read() == bytes([number]) * (1 << 20)
+            await call.done_writing()
+            assert await call.code() is grpc.StatusCode.OK
+        assert house.is_own == [False] * 3
+        send: Any = channel.unary_unary("/test.Echo/Say")
+        assert await send(b"\xff") == b"\xff"
+        assert await call_unary(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S) == b"x"
 
 
-def test_error_status_reaches_both_kinds_of_client_unchanged() -> None:
-    async def test() -> None:
-        async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
-            stream = await house.dial()
-            await stream.write(b"refuse")
-            assert tuple(await end_of(stream)) == (8, "no more")
-            talk: Any = channel.stream_stream(TALK)
-            call = talk()
-            await call.write(b"refuse")
-            assert await call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert await call.details() == "no more"
-
-    run(test)
+async def test_error_status_reaches_both_kinds_of_client_unchanged() -> None:
+    async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
+        stream = await house.dial()
+        await stream.write(b"refuse")
+        assert tuple(await end_of(stream)) == (8, "no more")
+        talk: Any = channel.stream_stream(TALK)
+        call = talk()
+        await call.write(b"refuse")
+        assert await call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert await call.details() == "no more"
 
 
-def test_unknown_streaming_method_is_refused() -> None:
-    async def test() -> None:
-        async with House() as house:
-            with pytest.raises(StreamEnded, match="unknown streaming method"):
-                await (await house.dial("/test.Echo/Shout")).read()
-
-    run(test)
+async def test_unknown_streaming_method_is_refused() -> None:
+    async with House() as house:
+        with pytest.raises(StreamEnded, match="unknown streaming method"):
+            await (await house.dial("/test.Echo/Shout")).read()
 
 
-def test_exception_in_a_handler_is_reported_as_a_crash() -> None:
-    async def test() -> None:
-        async with House() as house:
-            stream = await house.dial()
-            await stream.write(b"bug")
-            assert (await end_of(stream)).details == "internal error in the node"
-            assert [type(crash) for crash in house.crashes] == [KeyError]
-
-    run(test)
+async def test_exception_in_a_handler_is_reported_as_a_crash() -> None:
+    async with House() as house:
+        stream = await house.dial()
+        await stream.write(b"bug")
+        assert (await end_of(stream)).details == "internal error in the node"
+        assert [type(crash) for crash in house.crashes] == [KeyError]
 
 
-def test_connection_with_an_incomplete_preface_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_with_an_incomplete_preface_times_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(unauthenticated, "DEADLINE_S", 0.05)
-
-    async def test() -> None:
-        async with House() as house:
-            host, port = house.address.split(":")
-            reader, writer = await asyncio.open_connection(host, int(port))
-            writer.write(frames.PREFACE[:5])
-            with pytest.raises(ConnectionResetError):
-                assert await reader.read() == b""
-                raise ConnectionResetError
-            writer.close()
-
-    run(test)
+    async with House() as house:
+        host, port = house.address.split(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(frames.PREFACE[:5])
+        with pytest.raises(ConnectionResetError):
+            assert await reader.read() == b""
+            raise ConnectionResetError
+        writer.close()
 
 
 def test_connections_are_refused_near_the_file_limit_and_logged_once(
@@ -212,28 +193,25 @@ def test_connections_are_refused_near_the_file_limit_and_logged_once(
     assert reported.startswith("connections_refused")
 
 
-def test_relayed_connections_leave_file_descriptors_for_single_streams(
+async def test_relayed_connections_leave_file_descriptors_for_single_streams(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def test() -> None:
-        async with House() as house:
+    async with House() as house:
 
-            def limit(_: int) -> tuple[int, int]:
-                """Return a limit of which the latest connection has reached half."""
-                latest = [*house.listener._open][-1].get_extra_info("socket")
-                return 2 * latest.fileno(), 2 * latest.fileno()
+        def limit(_: int) -> tuple[int, int]:
+            """Return a limit of which the latest connection has reached half."""
+            latest = [*house.listener._open][-1].get_extra_info("socket")
+            return 2 * latest.fileno(), 2 * latest.fileno()
 
-            monkeypatch.setattr(unauthenticated, "_connections_max", lambda: 8)
-            monkeypatch.setattr(door_module, "_OWN_FILES", 1 << 20)
-            monkeypatch.setattr(door_module, "_SPARE_FILES", 1)
-            monkeypatch.setattr(resource, "getrlimit", limit)
-            with pytest.raises(StreamEnded):
-                await call_unary(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S)
-            stream = await house.dial()
-            await stream.write(b"one")
-            assert await stream.read() == b"one"
-
-    run(test)
+        monkeypatch.setattr(unauthenticated, "_connections_max", lambda: 8)
+        monkeypatch.setattr(door_module, "_OWN_FILES", 1 << 20)
+        monkeypatch.setattr(door_module, "_SPARE_FILES", 1)
+        monkeypatch.setattr(resource, "getrlimit", limit)
+        with pytest.raises(StreamEnded):
+            await call_unary(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S)
+        stream = await house.dial()
+        await stream.write(b"one")
+        assert await stream.read() == b"one"
 
 
 def highest_file() -> int:
@@ -241,148 +219,122 @@ def highest_file() -> int:
     return max(int(file.name) for file in Path("/dev/fd").iterdir())
 
 
-def test_burst_of_relayed_connections_stays_within_the_file_limit(
+async def test_burst_of_relayed_connections_stays_within_the_file_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A relayed connection needs two more descriptors later, and they must be reserved when it is
     admitted.
     """
     hello = frames.PREFACE + frames.settings_frame({})
-
-    async def test() -> None:
-        async with House() as house:
-            gc.collect()  # files that earlier tests have left
-            before = highest_file() + 1
-            # Counting the client's end, each connection uses two descriptors at first and four once
-            # it is relayed. The limit lies between those two totals.
-            coming, most = before + 50, 3 * before + 130
-            host, _, port = house.address.rpartition(":")
-            with ExitStack() as stack:
-                clients = [socket.create_connection((host, int(port))) for _ in range(coming)]
-                for client in clients:
-                    stack.enter_context(client)
-                await until(lambda: len(house.listener._open) == coming)
-                monkeypatch.setattr(door_module, "_OWN_FILES", 0)
-                monkeypatch.setattr(door_module, "_SPARE_FILES", 0)
-                monkeypatch.setattr(resource, "getrlimit", lambda _: (most, most))
-                for client in clients:
-                    client.sendall(hello)
-                await until(lambda: 1 not in house.listener._open.values())  # none is undecided
-                assert most - 5 < sum(house.listener._open.values()) < most
-            await until(lambda: not house.listener._open)
-
-    run(test)
+    async with House() as house:
+        gc.collect()  # files that earlier tests have left
+        before = highest_file() + 1
+        # Counting the client's end, each connection uses two descriptors at first and four once
+        # it is relayed. The limit lies between those two totals.
+        coming, most = before + 50, 3 * before + 130
+        host, _, port = house.address.rpartition(":")
+        with ExitStack() as stack:
+            clients = [socket.create_connection((host, int(port))) for _ in range(coming)]
+            for client in clients:
+                stack.enter_context(client)
+            await until(lambda: len(house.listener._open) == coming)
+            monkeypatch.setattr(door_module, "_OWN_FILES", 0)
+            monkeypatch.setattr(door_module, "_SPARE_FILES", 0)
+            monkeypatch.setattr(resource, "getrlimit", lambda _: (most, most))
+            for client in clients:
+                client.sendall(hello)
+            await until(lambda: 1 not in house.listener._open.values())  # none is undecided
+            assert most - 5 < sum(house.listener._open.values()) < most
+        await until(lambda: not house.listener._open)
 
 
-def test_closing_the_listener_ends_its_streams_and_frees_the_port() -> None:
-    async def test() -> None:
-        async with House() as house:
-            stream = await house.dial()
-            await stream.write(b"one")
-            await stream.read()
-            with pytest.raises(OSError, match="in use"):
-                await Listener(
-                    {},
-                    accept_redis=lambda transport, *_: transport.close(),
-                    behind=1,
-                    quiet_s=1.0,
-                    on_crash=print,
-                ).open(house.address)
-            await house.listener.close()
-            assert (await end_of(stream)).code == 14
-            again = Listener(
+async def test_closing_the_listener_ends_its_streams_and_frees_the_port() -> None:
+    async with House() as house:
+        stream = await house.dial()
+        await stream.write(b"one")
+        await stream.read()
+        with pytest.raises(OSError, match="in use"):
+            await Listener(
                 {},
                 accept_redis=lambda transport, *_: transport.close(),
                 behind=1,
                 quiet_s=1.0,
                 on_crash=print,
-            )
-            await again.open(house.address)
-            await again.close()
+            ).open(house.address)
+        await house.listener.close()
+        assert (await end_of(stream)).code == 14
+        again = Listener(
+            {},
+            accept_redis=lambda transport, *_: transport.close(),
+            behind=1,
+            quiet_s=1.0,
+            on_crash=print,
+        )
+        await again.open(house.address)
+        await again.close()
 
-    run(test)
 
-
-def test_a_call_that_comes_while_the_node_stops_is_unavailable_and_not_cancelled() -> None:
+async def test_a_call_that_comes_while_the_node_stops_is_unavailable_and_not_cancelled() -> None:
     """A grpcio server would cancel the call, and a client cannot know whether to retry that."""
-
-    async def test() -> None:
-        async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
-            send: Any = channel.unary_unary("/test.Echo/Say")
-            assert await send(b"x") == b"x"
-            (near,) = house.listener._relays
-            # The call must be sent before the client sees GOAWAY, and be read only afterwards.
-            near.pause_reading()
-            late = send(b"late" * 1000)
-            await until(lambda: unread(near) > 4000)
-            house.listener.shut()
-            await house.listener.close()
-            with pytest.raises(grpc.aio.AioRpcError) as failed:
-                await late
-            assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
-
-    run(test)
+    async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
+        send: Any = channel.unary_unary("/test.Echo/Say")
+        assert await send(b"x") == b"x"
+        (near,) = house.listener._relays
+        # The call must be sent before the client sees GOAWAY, and be read only afterwards.
+        near.pause_reading()
+        late = send(b"late" * 1000)
+        await until(lambda: unread(near) > 4000)
+        house.listener.shut()
+        await house.listener.close()
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await late
+        assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-def test_slow_client_receives_buffered_output_before_the_listener_closes() -> None:
-    async def test() -> None:
-        async with House() as house:
-            stream = await house.dial()
-            await stream.write(b"fill")
-            await house.ended.wait()
-            closing = asyncio.ensure_future(house.listener.close(grace_s=PATIENT_S))
-            while (data := await stream.read()) is not None:
-                assert data == bytes(10_000)
-            await closing
-
-    run(test)
+async def test_slow_client_receives_buffered_output_before_the_listener_closes() -> None:
+    async with House() as house:
+        stream = await house.dial()
+        await stream.write(b"fill")
+        await house.ended.wait()
+        closing = asyncio.ensure_future(house.listener.close(grace_s=PATIENT_S))
+        while (data := await stream.read()) is not None:
+            assert data == bytes(10_000)
+        await closing
 
 
-def test_client_that_never_reads_its_response_is_disconnected() -> None:
+async def test_client_that_never_reads_its_response_is_disconnected() -> None:
     requested = http2.Connection(is_single=False)
     requested.open_request("/test.Echo/Much", "here")
     requested.send(b"")
     requested.finish()
-
-    async def test() -> None:
-        async with House() as house:
-            house.listener.quiet_s = 0.2
-            host, _, port = house.address.rpartition(":")
-            with socket.create_connection((host, int(port))) as client:
-                client.sendall(b"".join(requested.out))
-                await until(lambda: len(house.listener._open) == 2)  # both sides of the relay
-                await until(lambda: not house.listener._open)
-
-    run(test)
+    async with House() as house:
+        house.listener.quiet_s = 0.2
+        host, _, port = house.address.rpartition(":")
+        with socket.create_connection((host, int(port))) as client:
+            client.sendall(b"".join(requested.out))
+            await until(lambda: len(house.listener._open) == 2)  # both sides of the relay
+            await until(lambda: not house.listener._open)
 
 
-def test_wildcard_address_accepts_ipv4_and_ipv6() -> None:
-    async def test() -> None:
-        port = free_base(1)
-        async with House(f"[::]:{port}"):
-            for host in ("127.0.0.1", "[::1]"):
-                answer = await call_unary(
-                    f"{host}:{port}", "/test.Echo/Say", b"x", timeout_s=PATIENT_S
-                )
-                assert answer == b"x"
-
-    run(test)
+async def test_wildcard_address_accepts_ipv4_and_ipv6() -> None:
+    port = free_base(1)
+    async with House(f"[::]:{port}"):
+        for host in ("127.0.0.1", "[::1]"):
+            answer = await call_unary(f"{host}:{port}", "/test.Echo/Say", b"x", timeout_s=PATIENT_S)
+            assert answer == b"x"
 
 
-def test_relay_loses_no_data_when_both_directions_are_busy() -> None:
-    async def test() -> None:
-        async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
-            talk: Any = channel.stream_stream(TALK)
-            call = talk()
-            messages = [bytes([number]) * (1 << 18) for number in range(64)]
+async def test_relay_loses_no_data_when_both_directions_are_busy() -> None:
+    async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
+        talk: Any = channel.stream_stream(TALK)
+        call = talk()
+        messages = [bytes([number]) * (1 << 18) for number in range(64)]
 
-            async def send() -> None:
-                for message in messages:
-                    await call.write(message)
-
-            saying = asyncio.ensure_future(send())
+        async def send() -> None:
             for message in messages:
-                assert await call.read() == message
-            await saying
+                await call.write(message)
 
-    run(test)
+        saying = asyncio.ensure_future(send())
+        for message in messages:
+            assert await call.read() == message
+        await saying

@@ -29,281 +29,239 @@ from kvnode.runtime.pump import now_us
 from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenced, StorageFull
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, get
-from tests.unit.runtime.builders import Driven, run, turns
+from tests.unit.runtime.builders import Driven, turns
 from tests.unit.runtime.pump_events import ALONE, SESSION, alone, broken, read, soon, write
 
 
-def test_long_write_stall_blocks_the_node_once_until_writes_succeed(
+async def test_long_write_stall_blocks_the_node_once_until_writes_succeed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        blocked = driven.blocked
-        driven.engine.faults.is_stalled = True
-        driven.pump.submit(write())
-        await turns()
+    driven = Driven(alone())
+    blocked = driven.blocked
+    driven.engine.faults.is_stalled = True
+    driven.pump.submit(write())
+    await turns()
+    driven.pump._retry()
+    assert (driven.pump.is_blocked, blocked, driven.alarms) == (False, [], [])
+    long_after = Instant(now_us() + 1_000 * driven.node.limits.failover_ms)
+    monkeypatch.setattr(driven.pump.clock, "now_us", lambda: long_after)
+    for _ in range(3):
         driven.pump._retry()
-        assert (driven.pump.is_blocked, blocked, driven.alarms) == (False, [], [])
-        long_after = Instant(now_us() + 1_000 * driven.node.limits.failover_ms)
-        monkeypatch.setattr(driven.pump.clock, "now_us", lambda: long_after)
-        for _ in range(3):
-            driven.pump._retry()
-        assert (driven.pump.is_blocked, blocked) == (True, [True])
-        (alarm,) = driven.alarms
-        assert alarm.startswith("this node cannot store writes at the moment")
-        driven.engine.faults.is_stalled = False
-        driven.pump._retry()
-        assert not driven.pump.is_blocked
-        driven.sync()
+    assert (driven.pump.is_blocked, blocked) == (True, [True])
+    (alarm,) = driven.alarms
+    assert alarm.startswith("this node cannot store writes at the moment")
+    driven.engine.faults.is_stalled = False
+    driven.pump._retry()
+    assert not driven.pump.is_blocked
+    driven.sync()
+    await turns()
+    assert [type(result) for _, result in driven.post.to_clients] == [PutResult]
+
+
+async def test_stalled_batches_are_written_later_once_each_and_in_order() -> None:
+    driven = Driven(alone())
+    driven.engine.faults.is_stalled = True
+    driven.pump.submit(write(b"one", 1))
+    await turns()
+    driven.pump.submit(write(b"two", 2))
+    await turns()
+    assert (driven.engine.written, driven.pump.is_idle) == (0, False)
+    driven.engine.faults.is_stalled = False
+    while driven.engine.written < 2:
         await turns()
-        assert [type(result) for _, result in driven.post.to_clients] == [PutResult]
+    driven.sync()
+    await turns()
+    assert [result.id for _, result in driven.post.to_clients] == [1, 2]
+    assert all(isinstance(result, PutResult) for _, result in driven.post.to_clients)
 
-    run(test)
 
-
-def test_stalled_batches_are_written_later_once_each_and_in_order() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        driven.engine.faults.is_stalled = True
-        driven.pump.submit(write(b"one", 1))
+async def test_batch_that_finds_the_disk_full_is_retried() -> None:
+    driven = Driven(alone())
+    write_batch = driven.engine.write
+    driven.engine.write = broken(StorageFull("no space"))  # type: ignore[method-assign]
+    driven.pump.submit(write())
+    await turns()
+    assert driven.post.to_clients == []
+    driven.engine.write = write_batch  # type: ignore[method-assign]
+    while not driven.engine.written:
         await turns()
-        driven.pump.submit(write(b"two", 2))
+    driven.sync()
+    await turns()
+    assert isinstance(driven.post.to_clients[0][1], PutResult)
+    assert not driven.pump.failed.done()
+
+
+async def test_exhausted_disk_refuses_deletes_but_serves_reads() -> None:
+    driven = Driven(alone())
+    driven.pump.submit(write(b"old"))
+    await turns()
+    driven.sync()
+    await turns()
+    driven.engine.faults.is_full = True
+    delete = write(number=9)
+    delete.puts = [one._replace(operation=Delete()) for one in delete.puts]
+    driven.pump.submit(delete)
+    driven.pump.submit(read())
+    await turns()
+    (_, refused), (_, found) = driven.post.to_clients[1:]
+    assert isinstance(refused, Failure)
+    assert refused.code is ErrorCode.STORAGE_FULL
+    assert isinstance(found, GetResult)
+    assert found.value == b"old"
+    assert await driven.is_idle()
+
+
+async def test_full_disk_refuses_writes_from_the_next_turn_until_space_is_freed() -> None:
+    driven = Driven(alone())
+    driven.engine.faults.is_full = True
+    driven.pump.submit(write())
+    await turns()
+    failure = driven.post.to_clients[0][1]
+    assert isinstance(failure, Failure)
+    assert failure.code is ErrorCode.STORAGE_FULL
+    driven.engine.faults.is_full = False
+    driven.pump.submit(write(number=9))
+    await turns()
+    assert driven.engine.written == 1
+
+
+async def test_storage_error_stops_the_node() -> None:
+    driven = Driven(alone())
+    driven.engine.write = broken(StorageFenced("gone"))  # type: ignore[method-assign]
+    driven.pump.submit(write())
+    with pytest.raises(StorageFenced):
+        await driven.pump.failed
+
+
+async def test_corrupt_record_fails_the_read_and_stops_the_node() -> None:
+    driven = Driven(alone())
+    driven.engine.spaces.unreadable[Family.RECORDS, KEY] = "Corruption: injected"
+    driven.pump.submit(read())
+    await turns()
+    failure = driven.post.to_clients[0][1]
+    assert isinstance(failure, Failure)
+    assert any("cannot be read" in alarm for alarm in driven.alarms)
+    with pytest.raises(StorageDamaged):
+        await driven.pump.failed
+
+
+async def test_transient_read_error_fails_the_read_but_does_not_stop_the_node() -> None:
+    driven = Driven(alone())
+    later = ReadFailure("too many open files", is_damage=False)
+    driven.engine.multi_get = lambda *_: [later]  # type: ignore[method-assign]
+    driven.pump.submit(read())
+    await turns()
+    assert isinstance(driven.post.to_clients[0][1], Failure)
+    assert not driven.pump.failed.done()
+
+
+async def test_disk_read_does_not_delay_operations_on_other_records() -> None:
+    driven = Driven(alone())
+    key = encode_key("default", b"cold")
+    cold = get(id=1, key=key, r=1, keyspace=ALONE, deadline_us=soon())
+    disk = SlowDisk(driven.engine, key)
+    driven.pump.submit(ClientOps(SESSION, (cold, *read(2).gets), ()))
+    driven.pump.submit(read(3))
+    await turns()
+    assert [result.id for _, result in driven.post.to_clients] == [2, 3]
+    was_idle = [driven.pump.is_idle]
+    disk.may_read.set()
+    while len(driven.post.to_clients) < 3 or not driven.pump.is_idle:
         await turns()
-        assert (driven.engine.written, driven.pump.is_idle) == (0, False)
-        driven.engine.faults.is_stalled = False
-        while driven.engine.written < 2:
-            await turns()
-        driven.sync()
-        await turns()
-        assert [result.id for _, result in driven.post.to_clients] == [1, 2]
-        assert all(isinstance(result, PutResult) for _, result in driven.post.to_clients)
-
-    run(test)
+    assert driven.post.to_clients[-1][1].id == 1
+    assert was_idle == [False]
+    driven.pump.close()
 
 
-def test_batch_that_finds_the_disk_full_is_retried() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        write_batch = driven.engine.write
-        driven.engine.write = broken(StorageFull("no space"))  # type: ignore[method-assign]
-        driven.pump.submit(write())
-        await turns()
-        assert driven.post.to_clients == []
-        driven.engine.write = write_batch  # type: ignore[method-assign]
-        while not driven.engine.written:
-            await turns()
-        driven.sync()
-        await turns()
-        assert isinstance(driven.post.to_clients[0][1], PutResult)
-        assert not driven.pump.failed.done()
-
-    run(test)
-
-
-def test_exhausted_disk_refuses_deletes_but_serves_reads() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        driven.pump.submit(write(b"old"))
-        await turns()
-        driven.sync()
-        await turns()
-        driven.engine.faults.is_full = True
-        delete = write(number=9)
-        delete.puts = [one._replace(operation=Delete()) for one in delete.puts]
-        driven.pump.submit(delete)
-        driven.pump.submit(read())
-        await turns()
-        (_, refused), (_, found) = driven.post.to_clients[1:]
-        assert isinstance(refused, Failure)
-        assert refused.code is ErrorCode.STORAGE_FULL
-        assert isinstance(found, GetResult)
-        assert found.value == b"old"
-        assert await driven.is_idle()
-
-    run(test)
-
-
-def test_full_disk_refuses_writes_from_the_next_turn_until_space_is_freed() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        driven.engine.faults.is_full = True
-        driven.pump.submit(write())
-        await turns()
-        failure = driven.post.to_clients[0][1]
-        assert isinstance(failure, Failure)
-        assert failure.code is ErrorCode.STORAGE_FULL
-        driven.engine.faults.is_full = False
-        driven.pump.submit(write(number=9))
-        await turns()
-        assert driven.engine.written == 1
-
-    run(test)
-
-
-def test_storage_error_stops_the_node() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        driven.engine.write = broken(StorageFenced("gone"))  # type: ignore[method-assign]
-        driven.pump.submit(write())
-        with pytest.raises(StorageFenced):
-            await driven.pump.failed
-
-    run(test)
-
-
-def test_corrupt_record_fails_the_read_and_stops_the_node() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        driven.engine.spaces.unreadable[Family.RECORDS, KEY] = "Corruption: injected"
-        driven.pump.submit(read())
-        await turns()
-        failure = driven.post.to_clients[0][1]
-        assert isinstance(failure, Failure)
-        assert any("cannot be read" in alarm for alarm in driven.alarms)
-        with pytest.raises(StorageDamaged):
-            await driven.pump.failed
-
-    run(test)
-
-
-def test_transient_read_error_fails_the_read_but_does_not_stop_the_node() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        later = ReadFailure("too many open files", is_damage=False)
-        driven.engine.multi_get = lambda *_: [later]  # type: ignore[method-assign]
-        driven.pump.submit(read())
-        await turns()
-        assert isinstance(driven.post.to_clients[0][1], Failure)
-        assert not driven.pump.failed.done()
-
-    run(test)
-
-
-def test_disk_read_does_not_delay_operations_on_other_records() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        key = encode_key("default", b"cold")
-        cold = get(id=1, key=key, r=1, keyspace=ALONE, deadline_us=soon())
-        disk = SlowDisk(driven.engine, key)
-        driven.pump.submit(ClientOps(SESSION, (cold, *read(2).gets), ()))
-        driven.pump.submit(read(3))
-        await turns()
-        assert [result.id for _, result in driven.post.to_clients] == [2, 3]
-        was_idle = [driven.pump.is_idle]
-        disk.may_read.set()
-        while len(driven.post.to_clients) < 3 or not driven.pump.is_idle:
-            await turns()
-        assert driven.post.to_clients[-1][1].id == 1
-        assert was_idle == [False]
-        driven.pump.close()
-
-    run(test)
-
-
-def test_pending_disk_reads_apply_backpressure_to_peers(
+async def test_pending_disk_reads_apply_backpressure_to_peers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvnode.runtime.pump.COLD_KEYS_MAX", 0)
-
-    async def test() -> None:
-        driven = Driven(alone())
-        disk = SlowDisk(driven.engine, KEY)
-        driven.pump.submit(read())
-        await turns()
-        waiting = asyncio.create_task(driven.pump.has_room())
-        await turns()
-        had_room = waiting.done()
-        disk.may_read.set()
-        await waiting
-        assert not had_room
-        driven.pump.close()
-
-    run(test)
+    driven = Driven(alone())
+    disk = SlowDisk(driven.engine, KEY)
+    driven.pump.submit(read())
+    await turns()
+    waiting = asyncio.create_task(driven.pump.has_room())
+    await turns()
+    had_room = waiting.done()
+    disk.may_read.set()
+    await waiting
+    assert not had_room
+    driven.pump.close()
 
 
-def test_operation_is_deferred_only_once_even_if_its_record_is_evicted_again() -> None:
-    async def test() -> None:
-        driven = Driven(alone())
-        disk = SlowDisk(driven.engine, KEY)
-        disk.forgets = True
-        disk.may_read.set()
-        driven.pump.submit(read())
-        await driven.post.answered.wait()
-        assert driven.post.to_clients[0][1].id == read().gets[0].id
-        driven.pump.close()
-
-    run(test)
+async def test_operation_is_deferred_only_once_even_if_its_record_is_evicted_again() -> None:
+    driven = Driven(alone())
+    disk = SlowDisk(driven.engine, KEY)
+    disk.forgets = True
+    disk.may_read.set()
+    driven.pump.submit(read())
+    await driven.post.answered.wait()
+    assert driven.post.to_clients[0][1].id == read().gets[0].id
+    driven.pump.close()
 
 
-def test_why_late_names_the_disk_read_or_sync_that_is_overdue(
+async def test_why_late_names_the_disk_read_or_sync_that_is_overdue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvnode.runtime.pump._LATE_US", -1)
     monkeypatch.setattr("kvnode.core.backlog.TURN_BYTES", 0)
-
-    async def test() -> None:
-        driven = Driven(alone())
-        reasons = [driven.pump.why_late]
-        disk = SlowDisk(driven.engine, KEY)
-        driven.pump.submit(read())
-        await turns()
+    driven = Driven(alone())
+    reasons = [driven.pump.why_late]
+    disk = SlowDisk(driven.engine, KEY)
+    driven.pump.submit(read())
+    await turns()
+    reasons.append(driven.pump.why_late)
+    disk.may_read.set()
+    while not driven.post.to_clients:
         reasons.append(driven.pump.why_late)
-        disk.may_read.set()
-        while not driven.post.to_clients:
-            reasons.append(driven.pump.why_late)
-            await turns()
-        driven.pump.submit(write(b"1", 2))
         await turns()
-        reasons.append(driven.pump.why_late)
-        driven.sync()
-        await turns()
-        reasons.append(driven.pump.why_late)
-        assert [*dict.fromkeys(reasons)] == [
-            "",
-            "a disk read has been pending for 0 s",
-            "a disk sync has been pending for 0 s",
-        ]
-        assert reasons[-1] == ""
-        driven.pump.close()
+    driven.pump.submit(write(b"1", 2))
+    await turns()
+    reasons.append(driven.pump.why_late)
+    driven.sync()
+    await turns()
+    reasons.append(driven.pump.why_late)
+    assert [*dict.fromkeys(reasons)] == [
+        "",
+        "a disk read has been pending for 0 s",
+        "a disk sync has been pending for 0 s",
+    ]
+    assert reasons[-1] == ""
+    driven.pump.close()
 
-    run(test)
 
-
-def test_reads_of_large_records_are_spread_over_several_turns(
+async def test_reads_of_large_records_are_spread_over_several_turns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvnode.core.backlog.TURN_BYTES", 1_000)
+    driven = Driven(alone())
+    keys = [encode_key("default", b"%d" % number) for number in range(9)]
+    puts = [write(bytes(900), number + 1).puts[0] for number in range(9)]
+    named = [one._replace(key=key) for one, key in zip(puts, keys, strict=True)]
+    driven.pump.submit(ClientOps(SESSION, (), named))
+    await turns()
+    driven.sync()
+    await turns()
+    answers: list[int] = []
+    send = driven.post.to_client
 
-    async def test() -> None:
-        driven = Driven(alone())
-        keys = [encode_key("default", b"%d" % number) for number in range(9)]
-        puts = [write(bytes(900), number + 1).puts[0] for number in range(9)]
-        named = [one._replace(key=key) for one, key in zip(puts, keys, strict=True)]
-        driven.pump.submit(ClientOps(SESSION, (), named))
+    def to_client(session: SessionId, results: list[Result]) -> None:
+        answers.append(len(results))
+        send(session, results)
+
+    driven.post.to_client = to_client
+    gets = [read(number + 10).gets[0]._replace(key=key) for number, key in enumerate(keys)]
+    driven.pump.submit(ClientOps(SESSION, gets, ()))
+    with driven.in_a_gap():  # the backlog does not wait for the gap
         await turns()
-        driven.sync()
-        await turns()
-        answers: list[int] = []
-        send = driven.post.to_client
-
-        def to_client(session: SessionId, results: list[Result]) -> None:
-            answers.append(len(results))
-            send(session, results)
-
-        driven.post.to_client = to_client
-        gets = [read(number + 10).gets[0]._replace(key=key) for number, key in enumerate(keys)]
-        driven.pump.submit(ClientOps(SESSION, gets, ()))
-        with driven.in_a_gap():  # the backlog does not wait for the gap
-            await turns()
-        assert [result.id for _, result in driven.post.to_clients] == [*range(1, 19)]
-        assert len(answers) == 3, answers  # one per turn
-        assert await driven.is_idle()
-        driven.pump.close()
-
-    run(test)
+    assert [result.id for _, result in driven.post.to_clients] == [*range(1, 19)]
+    assert len(answers) == 3, answers  # one per turn
+    assert await driven.is_idle()
+    driven.pump.close()
 
 
-def test_large_values_are_hashed_and_copied_on_reader_threads(
+async def test_large_values_are_hashed_and_copied_on_reader_threads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This holds whether the value is written, replaced or read."""
@@ -323,28 +281,24 @@ def test_large_values_are_hashed_and_copied_on_reader_threads(
     monkeypatch.setattr(record_store, "visible_value", visible)
     monkeypatch.setattr(precompute, "visible_value", visible)
     large = b"v" * STAGED_FROM
-
-    async def test() -> None:
-        driven = Driven(alone())
-        for number in (1, 2):
-            driven.pump.submit(write(large, number))
-            while len(driven.post.to_clients) < number:
-                await turns()
-                driven.sync()
-        driven.engine.faults.cold.add(KEY)
-        driven.node.coordinator.direct.has_met = True
-        (get_here,) = read().gets
-        direct = get_here._replace(epoch=driven.node.topology.epoch)
-        driven.pump.submit(ClientOps(SESSION, (direct,), ()))
-        while len(driven.post.to_clients) < 3:
+    driven = Driven(alone())
+    for number in (1, 2):
+        driven.pump.submit(write(large, number))
+        while len(driven.post.to_clients) < number:
             await turns()
-        result = driven.post.to_clients[-1][1]
-        assert isinstance(result, GetResult)
-        assert result.value == large
-        assert calls == [("apply_encoded", False)] * 2 + [("visible_value", False)]
-        driven.pump.close()
-
-    run(test)
+            driven.sync()
+    driven.engine.faults.cold.add(KEY)
+    driven.node.coordinator.direct.has_met = True
+    (get_here,) = read().gets
+    direct = get_here._replace(epoch=driven.node.topology.epoch)
+    driven.pump.submit(ClientOps(SESSION, (direct,), ()))
+    while len(driven.post.to_clients) < 3:
+        await turns()
+    result = driven.post.to_clients[-1][1]
+    assert isinstance(result, GetResult)
+    assert result.value == large
+    assert calls == [("apply_encoded", False)] * 2 + [("visible_value", False)]
+    driven.pump.close()
 
 
 class SlowDisk:

@@ -58,11 +58,6 @@ def check(data):
         logging.disable(logging.NOTSET)
 
 
-class _Node(RedisSite):
-    def _create_server(self) -> None:
-        """Open no socket."""
-
-
 class _Connection(FakeConnection):
     def check_replies(self) -> None:
         """Raise hiredis's error unless the node has written well-formed replies."""
@@ -74,7 +69,7 @@ class _Connection(FakeConnection):
 async def _serve(caller, parts):
     faults = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: faults.append(context))
-    site = _Node(users=None if caller == _OPEN else {"ada": _USER}, client_bytes=4 << 20)
+    site = RedisSite(users=None if caller == _OPEN else {"ada": _USER}, client_bytes=4 << 20)
     try:
         redis = _Connection(site, certificate("user", "ada") if caller == _LIMITED else None)
         for part in parts:

@@ -110,16 +110,12 @@ def test_release_020_can_read_no_typed_record_and_every_record_once_typed_keys_a
     assert count_keys(records) == 1
 
 
-def test_an_old_entry_with_a_reserved_key_survives_a_restore_and_a_backup():
+async def test_an_old_entry_with_a_reserved_key_survives_a_restore_and_a_backup(site):
     version = saved.SavedVersion(HOUR_AGO, bytes(16), 0, False, b"v")
     records = [SavedRecord(b"c", MEMBER_MARK + end, saved.packed([version])) for end in (b"", b"?")]
-
-    async def test(site):
-        await Store(site).restore(records)
-        await run_job(site, check, b"c")
-        assert [each async for each in without_deleted_members(Store(site).saved())] == records
-
-    on_a_node(test)
+    await Store(site).restore(records)
+    await run_job(site, check, b"c")
+    assert [each async for each in without_deleted_members(Store(site).saved())] == records
 
 
 @pytest.mark.parametrize(
@@ -135,31 +131,24 @@ def test_an_old_entry_with_a_reserved_key_survives_a_restore_and_a_backup():
     ],
     ids=range(7),
 )
-def test_a_forged_record_is_refused(collection, value):
-    async def test(site):
-        with pytest.raises(InvalidOperation):
-            await Store(site).restore([SavedRecord(collection, b"k", value)])
-
-    on_a_node(test)
+async def test_a_forged_record_is_refused(site, collection, value):
+    with pytest.raises(InvalidOperation):
+        await Store(site).restore([SavedRecord(collection, b"k", value)])
 
 
-def test_any_header_that_is_accepted_leaves_a_key_that_can_be_used(seed):
+async def test_any_header_that_is_accepted_leaves_a_key_that_can_be_used(site, seed):
     rng, stamps = random.Random(seed), (1, 2, HOUR_AGO, HOUR_AGO + 1)
-
-    async def test(site):
-        redis = site.connect()
-        for number in range(24):
-            cleared, created, retired_at, touched = (rng.choice(stamps) for _ in range(4))
-            expires_ms = (0, 1, wall_ms() - 5, 1 << 48, 1 << 63, (1 << 64) - 1)[number % 6]
-            retired, key = rng.choice((0, created)), b"k%d" % number
-            header = Header(cleared, created, KeyType.SET, retired, retired_at, touched, expires_ms)
-            await Store(site).restore([SavedRecord(b"", key, saved.packed_header(header))])
-            assert await redis("SADD", key, "a") == 1
-            for job in (sweep, check):
-                await run_job(site, job, key)
-            assert await redis.pipeline(("SMEMBERS", key), ("DEL", key)) == [[b"a"], 1], header
-
-    on_a_node(test)
+    redis = site.connect()
+    for number in range(24):
+        cleared, created, retired_at, touched = (rng.choice(stamps) for _ in range(4))
+        expires_ms = (0, 1, wall_ms() - 5, 1 << 48, 1 << 63, (1 << 64) - 1)[number % 6]
+        retired, key = rng.choice((0, created)), b"k%d" % number
+        header = Header(cleared, created, KeyType.SET, retired, retired_at, touched, expires_ms)
+        await Store(site).restore([SavedRecord(b"", key, saved.packed_header(header))])
+        assert await redis("SADD", key, "a") == 1
+        for job in (sweep, check):
+            await run_job(site, job, key)
+        assert await redis.pipeline(("SMEMBERS", key), ("DEL", key)) == [[b"a"], 1], header
 
 
 def test_a_sorted_set_is_restored_with_an_index_that_matches_its_members(tmp_path):

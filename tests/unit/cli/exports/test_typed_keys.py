@@ -117,35 +117,27 @@ def item(key, member, **fields):
     return Row(key, b"", key_type=KeyType.LIST, member=member, **fields)
 
 
-def test_the_rows_of_a_key_need_not_be_adjacent_and_each_key_gets_its_expiry():
+async def test_the_rows_of_a_key_need_not_be_adjacent_and_each_key_gets_its_expiry(site):
     rows = [
         item(b"a", b"1", ttl_s=100), item(b"b", b"1", ttl_s=math.inf), Row(b"c", b"plain"),
         item(b"a", b"2", ttl_s=100), item(b"gone", b"1", expires_ms=5), item(b"c", b"1"),
         item(b"d", b"1"), Row(b"d", b"plain"),
     ]  # fmt: skip
-
-    async def test(site):
-        async with talking(site) as talk:
-            assert (await imported(Keyspace(talk), rows)).expired == 1
-        lines = "LRANGE a 0 -1", "TTL b", "LRANGE c 0 -1", "GET d", "EXISTS gone", "TTL a"
-        *replies, ttl = await site.connect().pipeline(*lines)
-        assert replies == [[b"1", b"2"], -1, [b"1"], b"plain", 0]
-        assert 0 < ttl <= 100
-
-    on_a_node(test)
+    async with talking(site) as talk:
+        assert (await imported(Keyspace(talk), rows)).expired == 1
+    lines = "LRANGE a 0 -1", "TTL b", "LRANGE c 0 -1", "GET d", "EXISTS gone", "TTL a"
+    *replies, ttl = await site.connect().pipeline(*lines)
+    assert replies == [[b"1", b"2"], -1, [b"1"], b"plain", 0]
+    assert 0 < ttl <= 100
 
 
-def test_a_key_is_reported_once_and_gets_no_further_rows_after_a_failure():
+async def test_a_key_is_reported_once_and_gets_no_further_rows_after_a_failure(site):
     wrong = Row(b"a", b"", key_type=KeyType.SET, member=b"2")
     rows = [item(b"a", b"1"), wrong, item(b"a", b"3"), item(b"b", b"1")]
-
-    async def test(site):
-        async with talking(site) as talk:
-            tally = await imported(Keyspace(talk), rows)
-        assert (tally.files, [key for key, _ in tally.problems["failed"]]) == (1, [b"a"])
-        assert await site.connect()("LRANGE", "a", 0, -1) == [b"1"]
-
-    on_a_node(test)
+    async with talking(site) as talk:
+        tally = await imported(Keyspace(talk), rows)
+    assert (tally.files, [key for key, _ in tally.problems["failed"]]) == (1, [b"a"])
+    assert await site.connect()("LRANGE", "a", 0, -1) == [b"1"]
 
 
 @pytest.mark.parametrize(

@@ -60,117 +60,92 @@ def push(site, queue, *items):
     announce(node_session(site.redis.host, "default"), b"k")
 
 
-def test_waiters_are_served_in_order_and_one_item_costs_two_attempts(queue):
-    async def test(site):
-        waiting = [await blocked(site) for _ in range(100)]
-        queue.attempts = 0
-        push(site, queue, b"first")
-        assert await waiting[0].receive() == b"first"
-        await asyncio.sleep(0.02)
-        assert queue.attempts <= 2
-        push(site, queue, *[b"%d" % number for number in range(99)])
-        assert [await each.receive() for each in waiting[1:]] == [b"%d" % n for n in range(99)]
-
-    on_a_node(test)
+async def test_waiters_are_served_in_order_and_one_item_costs_two_attempts(site, queue):
+    waiting = [await blocked(site) for _ in range(100)]
+    queue.attempts = 0
+    push(site, queue, b"first")
+    assert await waiting[0].receive() == b"first"
+    await asyncio.sleep(0.02)
+    assert queue.attempts <= 2
+    push(site, queue, *[b"%d" % number for number in range(99)])
+    assert [await each.receive() for each in waiting[1:]] == [b"%d" % n for n in range(99)]
 
 
-def test_an_announcement_wakes_all_commands_that_only_read(queue):
-    async def test(site):
-        queue.options["takes"] = False
-        for _ in range(5):
-            await blocked(site)
+async def test_an_announcement_wakes_all_commands_that_only_read(site, queue):
+    queue.options["takes"] = False
+    for _ in range(5):
+        await blocked(site)
+    push(site, queue)
+    await until(lambda: queue.attempts == 10)
+
+
+async def test_an_announcement_during_an_attempt_is_not_missed(site, queue):
+    def announce_once():
+        queue.during_attempt = lambda: queue.items.append(b"late")
         push(site, queue)
-        await until(lambda: queue.attempts == 10)
 
-    on_a_node(test)
-
-
-def test_an_announcement_during_an_attempt_is_not_missed(queue):
-    async def test(site):
-        def announce_once():
-            queue.during_attempt = lambda: queue.items.append(b"late")
-            push(site, queue)
-
-        queue.during_attempt = announce_once
-        assert await site.connect()("TAKE", "k", 0) == b"late"
-
-    on_a_node(test)
+    queue.during_attempt = announce_once
+    assert await site.connect()("TAKE", "k", 0) == b"late"
 
 
-def test_an_item_without_an_announcement_is_found_by_the_regular_attempt(queue, monkeypatch):
-    async def test(site):
-        monkeypatch.setattr(blocking, "RETRY_MS", 5)
-        first, _second = await blocked(site), await blocked(site)
-        queue.items.append(b"quiet")
-        assert await first.receive() == b"quiet"
-
-    on_a_node(test)
-
-
-def test_transient_errors_are_retried_and_reported_only_at_the_timeout(queue):
-    async def test(site):
-        redis = site.connect()
-        queue.items += [CommandError("a", "NOREPLICAS"), CommandError("b", "TRYAGAIN"), b"item"]
-        assert await redis("TAKE", "k", 0) == b"item"
-        queue.items += [CommandError("c", "UNCERTAIN")]
-        assert (await redis("TAKE", "k", 0)).text == "UNCERTAIN c"
-        queue.items += [CommandError("d", "NOREPLICAS") for _ in range(9)]
-        assert (await redis("TAKE", "k", 0.01)).text == "NOREPLICAS d"
-
-    on_a_node(test)
+async def test_an_item_without_an_announcement_is_found_by_the_regular_attempt(
+    site, queue, monkeypatch
+):
+    monkeypatch.setattr(blocking, "RETRY_MS", 5)
+    first, _second = await blocked(site), await blocked(site)
+    queue.items.append(b"quiet")
+    assert await first.receive() == b"quiet"
 
 
-def test_a_command_that_meets_another_type_can_step_aside(queue):
-    async def test(site):
-        queue.options["outlasts_wrong_type"] = True
-        _first, second = await blocked(site), await blocked(site)
-        push(site, queue, WrongType(), b"item")
-        assert await second.receive() == b"item"
-        assert site.redis.host.waiters.blocked == 1
+async def test_transient_errors_are_retried_and_reported_only_at_the_timeout(site, queue):
+    redis = site.connect()
+    queue.items += [CommandError("a", "NOREPLICAS"), CommandError("b", "TRYAGAIN"), b"item"]
+    assert await redis("TAKE", "k", 0) == b"item"
+    queue.items += [CommandError("c", "UNCERTAIN")]
+    assert (await redis("TAKE", "k", 0)).text == "UNCERTAIN c"
+    queue.items += [CommandError("d", "NOREPLICAS") for _ in range(9)]
+    assert (await redis("TAKE", "k", 0.01)).text == "NOREPLICAS d"
 
-    on_a_node(test)
+
+async def test_a_command_that_meets_another_type_can_step_aside(site, queue):
+    queue.options["outlasts_wrong_type"] = True
+    _first, second = await blocked(site), await blocked(site)
+    push(site, queue, WrongType(), b"item")
+    assert await second.receive() == b"item"
+    assert site.redis.host.waiters.blocked == 1
 
 
-def test_a_key_that_was_never_found_empty_fails_with_its_wrong_type(queue):
-    async def test(site):
-        queue.options["outlasts_wrong_type"] = True
-        queue.items += [CommandError("busy", "TRYAGAIN"), WrongType(), WrongType()]
-        assert (await site.connect()("TAKE", "k", 0)).text.startswith("WRONGTYPE")
-
-    on_a_node(test)
+async def test_a_key_that_was_never_found_empty_fails_with_its_wrong_type(site, queue):
+    queue.options["outlasts_wrong_type"] = True
+    queue.items += [CommandError("busy", "TRYAGAIN"), WrongType(), WrongType()]
+    assert (await site.connect()("TAKE", "k", 0)).text.startswith("WRONGTYPE")
 
 
 @pytest.mark.parametrize("how", ["disconnect", "half-close", "kill", "drain"])
-def test_a_blocked_command_ends_without_a_reply_when_its_connection_does(queue, how):
-    async def test(site):
-        redis = await blocked(site)
-        if how == "disconnect":
-            redis.close()
-        elif how == "half-close":
-            redis.protocol.eof_received()
-        elif how == "kill":
-            assert await site.connect()("CLIENT", "KILL", "ID", 1) == 1
-        else:
-            await site.redis.drain(30)
-        await until(lambda: redis.is_closed and site.redis.is_idle)
-        assert (redis.written, queue.attempts, site.redis.host.waiters.blocked) == (b"", 1, 0)
-
-    on_a_node(test)
+async def test_a_blocked_command_ends_without_a_reply_when_its_connection_does(site, queue, how):
+    redis = await blocked(site)
+    if how == "disconnect":
+        redis.close()
+    elif how == "half-close":
+        redis.protocol.eof_received()
+    elif how == "kill":
+        assert await site.connect()("CLIENT", "KILL", "ID", 1) == 1
+    else:
+        await site.redis.drain(30)
+    await until(lambda: redis.is_closed and site.redis.is_idle)
+    assert (redis.written, queue.attempts, site.redis.host.waiters.blocked) == (b"", 1, 0)
 
 
-def test_client_commands_show_and_unblock_a_blocked_command(queue):
-    async def test(site):
-        redis, admin = await blocked(site), site.connect()
-        assert b"blocked_clients:1" in await admin("INFO", "clients")
-        assert b"flags=b" in await admin("CLIENT", "LIST", "ID", 1)
-        assert await admin.pipeline("CLIENT UNBLOCK 2", "CLIENT UNBLOCK 1") == [0, 1]
-        assert await redis.receive() is None
-        redis.send(packed("TAKE", "k", 0))
-        assert await admin("CLIENT", "UNBLOCK", 1, "error") == 1
-        assert (await redis.receive()).text.startswith("UNBLOCKED")
-        assert b"blocked_clients:0" in await admin("INFO", "clients")
-
-    on_a_node(test)
+async def test_client_commands_show_and_unblock_a_blocked_command(site, queue):
+    redis, admin = await blocked(site), site.connect()
+    assert b"blocked_clients:1" in await admin("INFO", "clients")
+    assert b"flags=b" in await admin("CLIENT", "LIST", "ID", 1)
+    assert await admin.pipeline("CLIENT UNBLOCK 2", "CLIENT UNBLOCK 1") == [0, 1]
+    assert await redis.receive() is None
+    redis.send(packed("TAKE", "k", 0))
+    assert await admin("CLIENT", "UNBLOCK", 1, "error") == 1
+    assert (await redis.receive()).text.startswith("UNBLOCKED")
+    assert b"blocked_clients:0" in await admin("INFO", "clients")
 
 
 def test_a_user_who_loses_a_right_while_blocked_leaves_the_item_to_the_next(queue):
@@ -196,63 +171,54 @@ def test_a_user_who_loses_a_right_while_blocked_leaves_the_item_to_the_next(queu
     on_a_node(test, ALONE, users)
 
 
-def test_time_spent_blocked_is_not_latency(queue, monkeypatch):
-    async def test(site):
-        clock = SimpleNamespace(ns=0)
-        for module in ("execution.dispatch", "monitoring.stats", "typed.blocking"):
-            monkeypatch.setattr(f"kvnode.redis.{module}.monotonic_ns", lambda: clock.ns)
-        redis = await blocked(site)
-        clock.ns = 10**9
-        queue.during_attempt = lambda: setattr(clock, "ns", clock.ns + 7_000)
-        push(site, queue, b"item")
-        await redis.receive()
-        assert dict(site.redis.host.stats)["take"].total_us == 7
-
-    on_a_node(test)
+async def test_time_spent_blocked_is_not_latency(site, queue, monkeypatch):
+    clock = SimpleNamespace(ns=0)
+    for module in ("execution.dispatch", "monitoring.stats", "typed.blocking"):
+        monkeypatch.setattr(f"kvnode.redis.{module}.monotonic_ns", lambda: clock.ns)
+    redis = await blocked(site)
+    clock.ns = 10**9
+    queue.during_attempt = lambda: setattr(clock, "ns", clock.ns + 7_000)
+    push(site, queue, b"item")
+    await redis.receive()
+    assert dict(site.redis.host.stats)["take"].total_us == 7
 
 
-def test_follow_ups_run_after_the_reply_of_a_whole_transaction(queue):
-    async def test(site):
-        redis = site.connect()
-        queue.items += [b"a", b"b"]
-        queue.during_attempt = lambda: queue.log.append("attempt")
-        replies = await redis.pipeline("MULTI", *["TAKE k 0"] * 3, "EXEC")
-        assert replies[-1] == [b"a", b"b", None]
-        assert queue.log == ["attempt"] * 3 + [("sent", b"a"), ("sent", b"b")]
-
-    on_a_node(test)
+async def test_follow_ups_run_after_the_reply_of_a_whole_transaction(site, queue):
+    redis = site.connect()
+    queue.items += [b"a", b"b"]
+    queue.during_attempt = lambda: queue.log.append("attempt")
+    replies = await redis.pipeline("MULTI", *["TAKE k 0"] * 3, "EXEC")
+    assert replies[-1] == [b"a", b"b", None]
+    assert queue.log == ["attempt"] * 3 + [("sent", b"a"), ("sent", b"b")]
 
 
 @pytest.mark.parametrize("sign", ["next command", "disconnect", "drain", "time"])
-def test_the_follow_up_of_a_blocking_command_waits_for_a_sign_of_receipt(queue, monkeypatch, sign):
-    async def test(site):
-        monkeypatch.setattr(connection, "RECEIPT_MS", 1 if sign == "time" else 3_600_000)
-        redis = site.connect()
-        queue.items.append(b"item")
-        assert await redis("TAKE", "k", 0) == b"item"
-        assert sign == "time" or queue.log == []
-        if sign == "next command":
-            await redis("PING")
-        elif sign == "disconnect":
-            redis.close()
-        elif sign == "drain":
-            await site.redis.drain(30)
-        await until(lambda: queue.log)
-        assert queue.log == [("sent", b"item")]
-
-    on_a_node(test, pop_in_doubt_ms=3_600_000)
+@pytest.mark.site(pop_in_doubt_ms=3_600_000)
+async def test_the_follow_up_of_a_blocking_command_waits_for_a_sign_of_receipt(
+    site, queue, monkeypatch, sign
+):
+    monkeypatch.setattr(connection, "RECEIPT_MS", 1 if sign == "time" else 3_600_000)
+    redis = site.connect()
+    queue.items.append(b"item")
+    assert await redis("TAKE", "k", 0) == b"item"
+    assert sign == "time" or queue.log == []
+    if sign == "next command":
+        await redis("PING")
+    elif sign == "disconnect":
+        redis.close()
+    elif sign == "drain":
+        await site.redis.drain(30)
+    await until(lambda: queue.log)
+    assert queue.log == [("sent", b"item")]
 
 
 @pytest.mark.parametrize("how", ["disconnect", "half-close"])
-def test_a_follow_up_learns_that_the_client_left_during_the_attempt(queue, how):
-    async def test(site):
-        redis = await blocked(site)
-        queue.during_attempt = redis.close if how == "disconnect" else redis.protocol.eof_received
-        push(site, queue, b"item")
-        await until(lambda: queue.log)
-        assert (queue.log, redis.written) == ([("lost", b"item")], b"")
-
-    on_a_node(test)
+async def test_a_follow_up_learns_that_the_client_left_during_the_attempt(site, queue, how):
+    redis = await blocked(site)
+    queue.during_attempt = redis.close if how == "disconnect" else redis.protocol.eof_received
+    push(site, queue, b"item")
+    await until(lambda: queue.log)
+    assert (queue.log, redis.written) == ([("lost", b"item")], b"")
 
 
 class TwoNodes:

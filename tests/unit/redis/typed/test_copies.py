@@ -17,29 +17,23 @@ KEYS = {
 
 
 @pytest.mark.parametrize("kind", KEYS)
-def test_a_copy_has_the_members_and_the_ttl_and_replaces_a_key_of_any_type(kind):
-    async def test(site):
-        redis, (writes, read) = site.connect(), KEYS[kind]
-        await redis.pipeline(*(each.format("a") for each in writes), "EXPIRE a 5000")
-        expected, expiry = await redis.pipeline(read.format("a"), "PEXPIRETIME a")
-        assert await redis.pipeline("SADD b old", "COPY a b", "RENAMENX a b") == [1, 0, 0]
-        lines = "COPY a b REPLACE", "RENAME a a", "RENAMENX a c", "EXISTS a"
-        assert await redis.pipeline(*lines) == [1, b"OK", 1, 0]
-        for name in "bc":
-            found = await redis.pipeline(read.format(name), f"PEXPIRETIME {name}")
-            assert found == [expected, expiry]
-
-    on_a_node(test)
+async def test_a_copy_has_the_members_and_the_ttl_and_replaces_a_key_of_any_type(site, kind):
+    redis, (writes, read) = site.connect(), KEYS[kind]
+    await redis.pipeline(*(each.format("a") for each in writes), "EXPIRE a 5000")
+    expected, expiry = await redis.pipeline(read.format("a"), "PEXPIRETIME a")
+    assert await redis.pipeline("SADD b old", "COPY a b", "RENAMENX a b") == [1, 0, 0]
+    lines = "COPY a b REPLACE", "RENAME a a", "RENAMENX a c", "EXISTS a"
+    assert await redis.pipeline(*lines) == [1, b"OK", 1, 0]
+    for name in "bc":
+        found = await redis.pipeline(read.format(name), f"PEXPIRETIME {name}")
+        assert found == [expected, expiry]
 
 
-def test_an_emptied_key_cannot_be_renamed():
-    async def test(site):
-        *_, reply, copied = await site.connect().pipeline(
-            "SADD a x", "SREM a x", "RENAME a b", "COPY a b"
-        )
-        assert (reply, copied) == (Error("ERR no such key"), 0)
-
-    on_a_node(test)
+async def test_an_emptied_key_cannot_be_renamed(site):
+    *_, reply, copied = await site.connect().pipeline(
+        "SADD a x", "SREM a x", "RENAME a b", "COPY a b"
+    )
+    assert (reply, copied) == (Error("ERR no such key"), 0)
 
 
 def test_a_key_with_too_many_members_is_refused_before_anything_changes(monkeypatch):

@@ -33,17 +33,14 @@ async def scanned(site, request):
         request = request._replace(cursor=page.cursor)
 
 
-def test_a_collection_shows_only_its_entries_with_any_bounds_and_in_both_directions():
-    async def test(site):
-        await fill(site, 12)
-        for start, end, prefix in itertools.product(BOUNDS, BOUNDS, (b"", b"\0", MEMBER_MARK)):
-            wanted = [k for k in ENTRIES if k.startswith(prefix) and start <= k < (end or b"z")]
-            request = ScanRequest("default", ScanDetail.ITEMS, b"both", prefix, start, end, limit=1)
-            assert await scanned(site, request) == wanted
-            assert await scanned(site, request._replace(is_reverse=True)) == wanted[::-1]
-            assert await scanned(site, request._replace(what=ScanDetail.COUNT)) == len(wanted)
-
-    on_a_node(test)
+async def test_a_collection_shows_only_its_entries_with_any_bounds_and_in_both_directions(site):
+    await fill(site, 12)
+    for start, end, prefix in itertools.product(BOUNDS, BOUNDS, (b"", b"\0", MEMBER_MARK)):
+        wanted = [k for k in ENTRIES if k.startswith(prefix) and start <= k < (end or b"z")]
+        request = ScanRequest("default", ScanDetail.ITEMS, b"both", prefix, start, end, limit=1)
+        assert await scanned(site, request) == wanted
+        assert await scanned(site, request._replace(is_reverse=True)) == wanted[::-1]
+        assert await scanned(site, request._replace(what=ScanDetail.COUNT)) == len(wanted)
 
 
 def test_no_scan_reads_through_the_members(monkeypatch):
@@ -79,12 +76,9 @@ def test_no_scan_reads_through_the_members(monkeypatch):
     on_a_node(test)
 
 
-def test_a_scan_for_keys_returns_the_type_and_the_expiry_of_a_typed_key():
-    async def test(site):
-        await site.connect().pipeline("SADD s a", "PEXPIREAT s 4102444800000", "SET k v")
-        request = ScanRequest("default")
-        page = await encode_page(request, await site.execute(request))
-        listed = {(each.key, each.type, each.expires_ms, each.value) for each in page.entries}
-        assert listed == {(b"s", "set", 4102444800000, b""), (b"k", "", 0, b"")}
-
-    on_a_node(test)
+async def test_a_scan_for_keys_returns_the_type_and_the_expiry_of_a_typed_key(site):
+    await site.connect().pipeline("SADD s a", "PEXPIREAT s 4102444800000", "SET k v")
+    request = ScanRequest("default")
+    page = await encode_page(request, await site.execute(request))
+    listed = {(each.key, each.type, each.expires_ms, each.value) for each in page.entries}
+    assert listed == {(b"s", "set", 4102444800000, b""), (b"k", "", 0, b"")}

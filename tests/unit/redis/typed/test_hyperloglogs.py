@@ -23,99 +23,81 @@ async def stored_rows(site, key):
     return (await site.execute(member_scan(session, key)._replace(is_bare=False))).rows
 
 
-def test_an_add_writes_only_if_a_register_rises_and_a_small_sketch_is_small():
-    async def test(site):
-        redis = site.connect()
-        assert await redis.pipeline("PFADD k", "PFADD k", "PFCOUNT k") == [1, 0, 0]
-        assert await redis.pipeline("PFADD k a b c", "TYPE k", "PFCOUNT k") == [1, b"string", 3]
-        rows = await stored_rows(site, b"k")
-        assert sum(len(row.value) for row in rows) < 20
-        assert await redis.pipeline("PFADD k c a", "PFMERGE k k") == [0, b"OK"]
-        assert await stored_rows(site, b"k") == rows
-
-    on_a_node(test)
+async def test_an_add_writes_only_if_a_register_rises_and_a_small_sketch_is_small(site):
+    redis = site.connect()
+    assert await redis.pipeline("PFADD k", "PFADD k", "PFCOUNT k") == [1, 0, 0]
+    assert await redis.pipeline("PFADD k a b c", "TYPE k", "PFCOUNT k") == [1, b"string", 3]
+    rows = await stored_rows(site, b"k")
+    assert sum(len(row.value) for row in rows) < 20
+    assert await redis.pipeline("PFADD k c a", "PFMERGE k k") == [0, b"OK"]
+    assert await stored_rows(site, b"k") == rows
 
 
-def test_concurrent_adds_to_a_new_key_count_as_consecutive_ones_do():
-    async def test(site):
-        lines = [[f"PFADD k {client}:{at}" for at in range(60)] for client in range(5)]
-        await asyncio.gather(*[site.connect().pipeline(*each) for each in lines])
-        redis = site.connect()
-        await redis("PFADD", "one", *[line.split()[2] for each in lines for line in each])
-        assert await redis("GET", "k") == await redis("GET", "one")
-        assert await stored_members(site, b"k") == len(sketches.ALL_CHUNKS)
-
-    on_a_node(test)
+async def test_concurrent_adds_to_a_new_key_count_as_consecutive_ones_do(site):
+    lines = [[f"PFADD k {client}:{at}" for at in range(60)] for client in range(5)]
+    await asyncio.gather(*[site.connect().pipeline(*each) for each in lines])
+    redis = site.connect()
+    await redis("PFADD", "one", *[line.split()[2] for each in lines for line in each])
+    assert await redis("GET", "k") == await redis("GET", "one")
+    assert await stored_members(site, b"k") == len(sketches.ALL_CHUNKS)
 
 
-def test_only_the_adds_after_a_deletion_or_an_expiry_count():
-    async def test(site):
-        redis = site.connect()
-        for removal in ("DEL k", "PEXPIRE k 1") * 2:
-            await redis("PFADD", "k", *range(500))
-            await redis(*removal.split())
-            while await redis("EXISTS", "k"):
-                await site.run_steps(sleep(0.002))
-            lines = ("PFCOUNT k", "PFADD k 7 new", "PFCOUNT k", "TTL k")
-            assert await redis.pipeline(*lines) == [0, 1, 2, -1]
-        assert await run_job(site, sweep, b"k") >= 6
-        assert await run_job(site, sweep, b"k") == 0
-        assert await stored_members(site, b"k") <= 2
-        assert await redis("PFCOUNT", "k") == 2
-        await redis("PFADD", "k", *range(20))
-        assert await redis("PFCOUNT", "k") == 21
-
-    on_a_node(test)
+async def test_only_the_adds_after_a_deletion_or_an_expiry_count(site):
+    redis = site.connect()
+    for removal in ("DEL k", "PEXPIRE k 1") * 2:
+        await redis("PFADD", "k", *range(500))
+        await redis(*removal.split())
+        while await redis("EXISTS", "k"):
+            await site.run_steps(sleep(0.002))
+        lines = ("PFCOUNT k", "PFADD k 7 new", "PFCOUNT k", "TTL k")
+        assert await redis.pipeline(*lines) == [0, 1, 2, -1]
+    assert await run_job(site, sweep, b"k") >= 6
+    assert await run_job(site, sweep, b"k") == 0
+    assert await stored_members(site, b"k") <= 2
+    assert await redis("PFCOUNT", "k") == 2
+    await redis("PFADD", "k", *range(20))
+    assert await redis("PFCOUNT", "k") == 21
 
 
-def test_registers_from_before_a_deletion_that_arrive_late_never_count():
-    async def test(site):
-        redis = site.connect()
-        await redis.pipeline("PFADD k a", "DEL k", "PFADD k b")
-        before = (await stored_header(site, b"k")).cleared - 1
-        late = Join.of(SKETCH, SketchState(0, {before: b"\5" * 2_048}))
-        for number in sketches.ALL_CHUNKS:
-            await site.execute(Write("default", member_key(b"p%c" % number), late, b"k"))
-        assert await redis("PFCOUNT", "k") == 1
-        assert [await run_job(site, sweep, b"k") for _ in range(2)] == [7, 0]
-        assert await redis("PFCOUNT", "k") == 1
-
-    on_a_node(test)
+async def test_registers_from_before_a_deletion_that_arrive_late_never_count(site):
+    redis = site.connect()
+    await redis.pipeline("PFADD k a", "DEL k", "PFADD k b")
+    before = (await stored_header(site, b"k")).cleared - 1
+    late = Join.of(SKETCH, SketchState(0, {before: b"\5" * 2_048}))
+    for number in sketches.ALL_CHUNKS:
+        await site.execute(Write("default", member_key(b"p%c" % number), late, b"k"))
+    assert await redis("PFCOUNT", "k") == 1
+    assert [await run_job(site, sweep, b"k") for _ in range(2)] == [7, 0]
+    assert await redis("PFCOUNT", "k") == 1
 
 
-def test_get_returns_a_string_that_set_loads_with_its_ttl():
-    async def test(site):
-        redis = site.connect()
-        for count, encoding in ((0, 1), (300, 1), (5_000, 0)):
-            await redis("PFADD", "k", *range(count))
-            text, expected = await redis.pipeline("GET k", "PFCOUNT k")
-            assert (text[:4], text[4]) == (b"HYLL", encoding)
-            await redis("SET", "copy", text, "EX", 1_000)
-            assert await redis.pipeline("PFCOUNT copy", "PFADD copy") == [expected, 0]
-            for key in ("k", "copy"):
-                assert await redis("PFADD", key, *range(-500, 0)) == 1
-            assert await redis("GET", "copy") == await redis("GET", "k") != text
-            assert await stored_members(site, b"copy") == len(sketches.ALL_CHUNKS)
-            assert 900 < await redis("TTL", "copy") <= 1_000
-            await redis("DEL", "k")
-
-    on_a_node(test)
+async def test_get_returns_a_string_that_set_loads_with_its_ttl(site):
+    redis = site.connect()
+    for count, encoding in ((0, 1), (300, 1), (5_000, 0)):
+        await redis("PFADD", "k", *range(count))
+        text, expected = await redis.pipeline("GET k", "PFCOUNT k")
+        assert (text[:4], text[4]) == (b"HYLL", encoding)
+        await redis("SET", "copy", text, "EX", 1_000)
+        assert await redis.pipeline("PFCOUNT copy", "PFADD copy") == [expected, 0]
+        for key in ("k", "copy"):
+            assert await redis("PFADD", key, *range(-500, 0)) == 1
+        assert await redis("GET", "copy") == await redis("GET", "k") != text
+        assert await stored_members(site, b"copy") == len(sketches.ALL_CHUNKS)
+        assert 900 < await redis("TTL", "copy") <= 1_000
+        await redis("DEL", "k")
 
 
-def test_a_string_that_is_no_hyperloglog_is_refused_and_kept():
-    async def test(site):
-        redis, empty = site.connect(), hyperloglog.to_string(bytes(hyperloglog.REGISTERS))
-        cases = {
-            b"text": "WRONGTYPE Key", b"HYLL\0" + bytes(99): "WRONGTYPE Key",
-            bytes(2 << 20): "WRONGTYPE Key", empty + b"\0": "INVALIDOBJ", empty[:-1]: "INVALIDOBJ",
-        }  # fmt: skip
-        for text, error in cases.items():
-            await redis("SET", "k", text)
-            for reply in await redis.pipeline("PFADD k a", "PFCOUNT k", "PFMERGE to k"):
-                assert reply.text.startswith(error)
-            assert await redis.pipeline("GET k", "EXISTS to") == [text, 0]
-
-    on_a_node(test)
+async def test_a_string_that_is_no_hyperloglog_is_refused_and_kept(site):
+    redis, empty = site.connect(), hyperloglog.to_string(bytes(hyperloglog.REGISTERS))
+    cases = {
+        b"text": "WRONGTYPE Key", b"HYLL\0" + bytes(99): "WRONGTYPE Key",
+        bytes(2 << 20): "WRONGTYPE Key", empty + b"\0": "INVALIDOBJ", empty[:-1]: "INVALIDOBJ",
+    }  # fmt: skip
+    for text, error in cases.items():
+        await redis("SET", "k", text)
+        for reply in await redis.pipeline("PFADD k a", "PFCOUNT k", "PFMERGE to k"):
+            assert reply.text.startswith(error)
+        assert await redis.pipeline("GET k", "EXISTS to") == [text, 0]
 
 
 def test_any_registers_survive_the_string_format_and_have_an_estimate(rng):

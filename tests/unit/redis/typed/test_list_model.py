@@ -4,7 +4,6 @@ import pytest
 
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.list_memory import STRETCHES_MAX, ListMemories, Stretches
-from tests.unit.redis.builders import on_a_node
 from tests.unit.runtime.builders import until
 
 ITEMS = [b"a", b"b", b"c", b"", b"\0", b"\0\0", b"\0\1" + bytes(60), b"\0kvnode.typed\0s"]
@@ -58,19 +57,16 @@ def step(rng, model):
     return ("LPOS", "k", item, "COUNT", 0), [at for at, each in enumerate(model) if each == item]
 
 
-def test_random_commands_agree_with_a_python_list(rng):
-    async def test(site):
-        redis, model = site.connect(), []
-        for _ in range(400):
-            command, expected = step(rng, model)
-            assert await redis(*command) == expected, command
-            if rng.random() < 0.03:
-                await until(lambda: site.redis.is_idle)
-                site.redis.host.lists = ListMemories()
-            if rng.random() < 0.2:
-                assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [len(model), model]
-
-    on_a_node(test)
+async def test_random_commands_agree_with_a_python_list(site, rng):
+    redis, model = site.connect(), []
+    for _ in range(400):
+        command, expected = step(rng, model)
+        assert await redis(*command) == expected, command
+        if rng.random() < 0.03:
+            await until(lambda: site.redis.is_idle)
+            site.redis.host.lists = ListMemories()
+        if rng.random() < 0.2:
+            assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [len(model), model]
 
 
 @pytest.mark.parametrize("side", ["left", "right", "random"])

@@ -90,137 +90,122 @@ def record_requests(site):
 # ---- claims ----------------------------------------------------------------------------------
 
 
-def test_concurrent_pops_take_each_item_once_and_leave_no_claim():
-    async def test(site):
-        items = [b"%d" % number for number in range(120)]
-        assert await site.connect()("RPUSH", "k", *items) == len(items)
+async def test_concurrent_pops_take_each_item_once_and_leave_no_claim(site):
+    items = [b"%d" % number for number in range(120)]
+    assert await site.connect()("RPUSH", "k", *items) == len(items)
 
-        async def work(command):
-            redis, taken = site.connect(), []
-            while (item := await redis(*command)) is not None:
-                taken.append(item)
-            return taken
+    async def work(command):
+        redis, taken = site.connect(), []
+        while (item := await redis(*command)) is not None:
+            taken.append(item)
+        return taken
 
-        commands = [("LPOP", "k"), ("RPOP", "k"), ("LMOVE", "k", "moved", "LEFT", "RIGHT")] * 4
-        taken = await asyncio.gather(*map(work, commands))
-        assert sorted(item for each in taken for item in each) == sorted(items)
-        moved = await site.connect()("LRANGE", "moved", 0, -1)
-        assert sorted(moved) == sorted(item for each in taken[2::3] for item in each)
-        assert await stored_names(site, b"k") == []
-
-    on_a_node(test)
+    commands = [("LPOP", "k"), ("RPOP", "k"), ("LMOVE", "k", "moved", "LEFT", "RIGHT")] * 4
+    taken = await asyncio.gather(*map(work, commands))
+    assert sorted(item for each in taken for item in each) == sorted(items)
+    moved = await site.connect()("LRANGE", "moved", 0, -1)
+    assert sorted(moved) == sorted(item for each in taken[2::3] for item in each)
+    assert await stored_names(site, b"k") == []
 
 
-def test_a_list_with_only_a_claim_does_not_exist_until_the_item_is_requeued():
-    async def test(site):
-        redis = site.connect()
-        await redis("RPUSH", "k", "job")
-        assert (await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1"))[0] == [b"job"]
-        replies = await redis.pipeline("EXISTS k", "TYPE k", "LLEN k", "LPOP k", "KEYS *", "GET k")
-        assert replies == [0, b"none", 0, None, [], None]
-        shorten_doubt(site, b"k")
-        await eventually(redis, [b"job"], "LRANGE", "k", 0, -1)
-        assert await redis.pipeline("TYPE k", "LLEN k") == [b"list", 1]
-
-    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_list_with_only_a_claim_does_not_exist_until_the_item_is_requeued(site):
+    redis = site.connect()
+    await redis("RPUSH", "k", "job")
+    assert (await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1"))[0] == [b"job"]
+    replies = await redis.pipeline("EXISTS k", "TYPE k", "LLEN k", "LPOP k", "KEYS *", "GET k")
+    assert replies == [0, b"none", 0, None, [], None]
+    shorten_doubt(site, b"k")
+    await eventually(redis, [b"job"], "LRANGE", "k", 0, -1)
+    assert await redis.pipeline("TYPE k", "LLEN k") == [b"list", 1]
 
 
-def test_an_item_in_doubt_is_removed_if_the_setting_says_drop():
-    async def test(site):
-        redis = site.connect()
-        await redis("RPUSH", "k", "first", "second")
-        await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1")
-        shorten_doubt(site, b"k", pop_in_doubt="drop")
-        while len(await stored_names(site, b"k")) > 1:
-            assert await redis("LRANGE", "k", 0, -1) == [b"second"]
-        assert await redis("LPOP", "k", 5) == [b"second"]
-
-    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_an_item_in_doubt_is_removed_if_the_setting_says_drop(site):
+    redis = site.connect()
+    await redis("RPUSH", "k", "first", "second")
+    await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1")
+    shorten_doubt(site, b"k", pop_in_doubt="drop")
+    while len(await stored_names(site, b"k")) > 1:
+        assert await redis("LRANGE", "k", 0, -1) == [b"second"]
+    assert await redis("LPOP", "k", 5) == [b"second"]
 
 
-def test_a_pop_and_a_move_that_are_repeated_at_a_new_home_find_their_claims():
-    async def test(site):
-        redis = site.connect()
-        await redis("RPUSH", "k", "a", "b", "c", "d")
-        pop = procedures.list_pop, b"k", COMMAND, b"1", b"2"
-        move = procedures.list_move, b"k", COMMAND[::-1].upper(), b"", b"other", b"1"
-        for _ in range(2):
-            assert (await at_home(site, *pop))[0] == [b"d", b"c"]
-            assert (await at_home(site, *move))[0] == [b"a"]
-            await replace_home(site)
-        assert await redis.pipeline("LRANGE k 0 -1", "LRANGE other 0 -1") == [[b"b"], [b"a"]]
-
-    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_pop_and_a_move_that_are_repeated_at_a_new_home_find_their_claims(site):
+    redis = site.connect()
+    await redis("RPUSH", "k", "a", "b", "c", "d")
+    pop = procedures.list_pop, b"k", COMMAND, b"1", b"2"
+    move = procedures.list_move, b"k", COMMAND[::-1].upper(), b"", b"other", b"1"
+    for _ in range(2):
+        assert (await at_home(site, *pop))[0] == [b"d", b"c"]
+        assert (await at_home(site, *move))[0] == [b"a"]
+        await replace_home(site)
+    assert await redis.pipeline("LRANGE k 0 -1", "LRANGE other 0 -1") == [[b"b"], [b"a"]]
 
 
 @pytest.mark.parametrize("was_put", [False, True])
-def test_an_old_claim_of_a_move_is_completed_once(monkeypatch, was_put):
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_an_old_claim_of_a_move_is_completed_once(site, monkeypatch, was_put):
     def fail(*_):
         raise CommandError("the destination is out of reach", "NOREPLICAS")
 
-    async def test(site):
-        redis = site.connect()
-        await redis("RPUSH", "k", "job")
-        if was_put:
-            await at_home(site, procedures.list_move, b"k", COMMAND, b"", b"other", b"1")
-            assert await redis("LPOP", "other") == b"job"
-            assert await stored_names(site, b"other") == []
-        else:
-            with monkeypatch.context() as patch:
-                patch.setattr(claims, "deliver", fail)
-                assert (await redis("RPOPLPUSH", "k", "other")).text.startswith("UNCERTAIN")
-        await replace_home(site)
-        shorten_doubt(site, b"k", pop_in_doubt="drop")
-        while await stored_names(site, b"k"):
-            assert await redis("LLEN", "k") == 0
-        assert await redis("LRANGE", "other", 0, -1) == ([] if was_put else [b"job"])
-
-    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
-
-
-def test_restored_claims_are_requeued_or_moved_unless_their_item_was_deleted():
-    async def test(site):
-        redis, host = site.connect(), site.redis.host
-        await redis("RPUSH", "k", "deleted")
-        before = host.clock.last
-        await redis.pipeline("DEL k", "RPUSH k kept")
-        now = host.clock.last
-        names = [list_entries.position(now + at, True, host.random) for at in range(1, 5)]
-        restored = [
-            Claim(COMMAND, b"deleted", before),
-            Claim(COMMAND, b"popped", now),
-            Claim(COMMAND, b"moved", now, Destination(b"other", names[3], now)),
-        ]
-        members = {name: claim.encoded() for name, claim in zip(names, restored, strict=False)}
-        await write_behind_the_home(site, b"k", members)
-        await replace_home(site)
-        while len(await stored_names(site, b"k")) > 3:  # The deleted item is not swept yet.
-            await redis("LLEN", "k")
-        await eventually(redis, [b"kept", b"popped"], "LRANGE", "k", 0, -1)
-        assert await redis("LRANGE", "other", 0, -1) == [b"moved"]
-
-    on_a_node(test, pop_in_doubt_ms=100)
-
-
-def test_a_pop_that_keeps_losing_its_items_gives_up(monkeypatch):
-    async def test(site):
-        redis, host = site.connect(), site.redis.host
-        await redis("RPUSH", "k", *range(10))
-        claiming, limits = claims.claiming, host.limits
-
-        def lose(home, item, claim):
-            yield from claiming(home, item, claim._replace(command=COMMAND))
-            seen = yield from claiming(home, item, claim)
-            host.limits = replace(limits, timeout_ms=0)
-            return seen
-
+    redis = site.connect()
+    await redis("RPUSH", "k", "job")
+    if was_put:
+        await at_home(site, procedures.list_move, b"k", COMMAND, b"", b"other", b"1")
+        assert await redis("LPOP", "other") == b"job"
+        assert await stored_names(site, b"other") == []
+    else:
         with monkeypatch.context() as patch:
-            patch.setattr(claims, "claiming", lose)
-            assert (await redis("LPOP", "k")).text.startswith("TRYAGAIN")
-        host.limits = limits
-        assert await redis("LPOP", "k") == b"1"
+            patch.setattr(claims, "deliver", fail)
+            assert (await redis("RPOPLPUSH", "k", "other")).text.startswith("UNCERTAIN")
+    await replace_home(site)
+    shorten_doubt(site, b"k", pop_in_doubt="drop")
+    while await stored_names(site, b"k"):
+        assert await redis("LLEN", "k") == 0
+    assert await redis("LRANGE", "other", 0, -1) == ([] if was_put else [b"job"])
 
-    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+@pytest.mark.site(pop_in_doubt_ms=100)
+async def test_restored_claims_are_requeued_or_moved_unless_their_item_was_deleted(site):
+    redis, host = site.connect(), site.redis.host
+    await redis("RPUSH", "k", "deleted")
+    before = host.clock.last
+    await redis.pipeline("DEL k", "RPUSH k kept")
+    now = host.clock.last
+    names = [list_entries.position(now + at, True, host.random) for at in range(1, 5)]
+    restored = [
+        Claim(COMMAND, b"deleted", before),
+        Claim(COMMAND, b"popped", now),
+        Claim(COMMAND, b"moved", now, Destination(b"other", names[3], now)),
+    ]
+    members = {name: claim.encoded() for name, claim in zip(names, restored, strict=False)}
+    await write_behind_the_home(site, b"k", members)
+    await replace_home(site)
+    while len(await stored_names(site, b"k")) > 3:  # The deleted item is not swept yet.
+        await redis("LLEN", "k")
+    await eventually(redis, [b"kept", b"popped"], "LRANGE", "k", 0, -1)
+    assert await redis("LRANGE", "other", 0, -1) == [b"moved"]
+
+
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_pop_that_keeps_losing_its_items_gives_up(site, monkeypatch):
+    redis, host = site.connect(), site.redis.host
+    await redis("RPUSH", "k", *range(10))
+    claiming, limits = claims.claiming, host.limits
+
+    def lose(home, item, claim):
+        yield from claiming(home, item, claim._replace(command=COMMAND))
+        seen = yield from claiming(home, item, claim)
+        host.limits = replace(limits, timeout_ms=0)
+        return seen
+
+    with monkeypatch.context() as patch:
+        patch.setattr(claims, "claiming", lose)
+        assert (await redis("LPOP", "k")).text.startswith("TRYAGAIN")
+    host.limits = limits
+    assert await redis("LPOP", "k") == b"1"
 
 
 @pytest.mark.threshold(
@@ -245,48 +230,40 @@ def test_a_pop_takes_a_limited_number_of_items_and_bytes(monkeypatch):
     on_a_node(test)
 
 
-def test_a_client_that_has_left_takes_nothing():
-    async def test(site):
-        redis, waiter, popper = site.connect(), site.connect(), site.connect()
-        waiter.send(packed("BLPOP", "k", 0))
-        await until(lambda: site.redis.host.waiters.blocked)
-        waiter.close()
-        await until(lambda: not site.redis.host.waiters.blocked)
-        await redis("RPUSH", "k", "job")
-        popper.send(packed("LPOP", "k"))
-        popper.close()  # The pop has begun, so its claim must be given back.
-        await until(lambda: site.redis.is_idle)
-        assert await redis("LRANGE", "k", 0, -1) == [b"job"]
-
-    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_client_that_has_left_takes_nothing(site):
+    redis, waiter, popper = site.connect(), site.connect(), site.connect()
+    waiter.send(packed("BLPOP", "k", 0))
+    await until(lambda: site.redis.host.waiters.blocked)
+    waiter.close()
+    await until(lambda: not site.redis.host.waiters.blocked)
+    await redis("RPUSH", "k", "job")
+    popper.send(packed("LPOP", "k"))
+    popper.close()  # The pop has begun, so its claim must be given back.
+    await until(lambda: site.redis.is_idle)
+    assert await redis("LRANGE", "k", 0, -1) == [b"job"]
 
 
-def test_a_push_wakes_a_chain_of_blocked_commands():
-    async def test(site):
-        mover, popper = site.connect(), site.connect()
-        mover.send(packed("BLMOVE", "a", "b", "LEFT", "RIGHT", 0))
-        popper.send(packed("BRPOP", "none", "b", 0))
-        await until(lambda: site.redis.host.waiters.blocked == 2)
-        await site.connect()("LPUSH", "a", "job")
-        assert [await mover.receive(), await popper.receive()] == [b"job", [b"b", b"job"]]
-
-    on_a_node(test)
+async def test_a_push_wakes_a_chain_of_blocked_commands(site):
+    mover, popper = site.connect(), site.connect()
+    mover.send(packed("BLMOVE", "a", "b", "LEFT", "RIGHT", 0))
+    popper.send(packed("BRPOP", "none", "b", 0))
+    await until(lambda: site.redis.host.waiters.blocked == 2)
+    await site.connect()("LPUSH", "a", "job")
+    assert [await mover.receive(), await popper.receive()] == [b"job", [b"b", b"job"]]
 
 
 # ---- the home's memory -----------------------------------------------------------------------
 
 
-def test_a_pass_finds_an_item_that_arrives_behind_the_head():
-    async def test(site):
-        redis = site.connect()
-        await redis("RPUSH", "k", "a", "b")
-        early = (await stored_names(site, b"k"))[0]
-        assert await redis("LPOP", "k") == b"a"
-        await write_behind_the_home(site, b"k", {early[:9]: b"late"})
-        await eventually(redis, 2, "LLEN", "k")
-        assert await redis("LPOP", "k", 9) == [b"late", b"b"]
-
-    on_a_node(test)
+async def test_a_pass_finds_an_item_that_arrives_behind_the_head(site):
+    redis = site.connect()
+    await redis("RPUSH", "k", "a", "b")
+    early = (await stored_names(site, b"k"))[0]
+    assert await redis("LPOP", "k") == b"a"
+    await write_behind_the_home(site, b"k", {early[:9]: b"late"})
+    await eventually(redis, 2, "LLEN", "k")
+    assert await redis("LPOP", "k", 9) == [b"late", b"b"]
 
 
 def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, monkeypatch):
@@ -305,34 +282,28 @@ def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, mo
     on_a_node(test)
 
 
-def test_an_expiry_that_passes_while_the_home_looks_for_items_is_not_cancelled():
-    async def test(site):
-        redis, host = site.connect(), site.redis.host
-        await redis.pipeline("RPUSH k a", "PEXPIRE k 300")
-        before_ms = await redis("PEXPIRETIME", "k") - 1
+async def test_an_expiry_that_passes_while_the_home_looks_for_items_is_not_cancelled(site):
+    redis, host = site.connect(), site.redis.host
+    await redis.pipeline("RPUSH k a", "PEXPIRE k 300")
+    before_ms = await redis("PEXPIRETIME", "k") - 1
+    await eventually(redis, 0, "EXISTS", "k")
+    retired = retire_if_empty(node_session(host, "default"), b"k", max(0, before_ms))
+    assert not await site.run_steps(retired)
+    assert await redis("LLEN", "k") == 0
+
+
+async def test_the_memory_follows_deletes_expiries_and_flushes(site, no_passes):
+    redis = site.connect()
+    for removal in ("DEL k", "PEXPIRE k 1", "FLUSHDB", "SET k v PX 1"):
+        assert await redis("RPUSH", "k", "a", "b") == 2
+        await redis(*removal.split())
         await eventually(redis, 0, "EXISTS", "k")
-        retired = retire_if_empty(node_session(host, "default"), b"k", max(0, before_ms))
-        assert not await site.run_steps(retired)
-        assert await redis("LLEN", "k") == 0
-
-    on_a_node(test)
-
-
-def test_the_memory_follows_deletes_expiries_and_flushes(no_passes):
-    async def test(site):
-        redis = site.connect()
-        for removal in ("DEL k", "PEXPIRE k 1", "FLUSHDB", "SET k v PX 1"):
-            assert await redis("RPUSH", "k", "a", "b") == 2
-            await redis(*removal.split())
-            await eventually(redis, 0, "EXISTS", "k")
-            assert await redis.pipeline("LLEN k", "LPOP k", "LPUSHX k a") == [0, None, 0]
-        replies = await redis.pipeline("RPUSH k a", "EXPIRE k 900", "RPOPLPUSH k k", "PERSIST k")
-        assert replies == [1, 1, b"a", 1]
-        assert await redis.pipeline("EXPIRE k 900", "LPOP k", "RPUSH k b", "TTL k") == [
-            1, b"a", 1, -1,
-        ]  # fmt: skip
-
-    on_a_node(test)
+        assert await redis.pipeline("LLEN k", "LPOP k", "LPUSHX k a") == [0, None, 0]
+    replies = await redis.pipeline("RPUSH k a", "EXPIRE k 900", "RPOPLPUSH k k", "PERSIST k")
+    assert replies == [1, 1, b"a", 1]
+    assert await redis.pipeline("EXPIRE k 900", "LPOP k", "RPUSH k b", "TTL k") == [
+        1, b"a", 1, -1,
+    ]  # fmt: skip
 
 
 @pytest.mark.threshold("kvnode.redis.typed.lists.passes.PAGE_ITEMS", lowered=True)
@@ -361,16 +332,13 @@ def test_the_length_stays_exact_while_passes_overlap_with_commands(monkeypatch, 
     on_a_node(test)
 
 
-def test_trimming_and_removing_work_across_pages():
-    async def test(site):
-        redis, items = site.connect(), [b"%d" % (number % 3) for number in range(900)]
-        await redis("RPUSH", "k", *items)
-        assert await redis.pipeline("LTRIM k 300 -271", "LREM k -100 1") == [b"OK", 100]
-        kept = items[300:330] + [each for each in items[330:630] if each != b"1"]
-        assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [len(kept), kept]
-        assert await redis("LRANGE", "k", 140, 150) == kept[140:151]
-
-    on_a_node(test)
+async def test_trimming_and_removing_work_across_pages(site):
+    redis, items = site.connect(), [b"%d" % (number % 3) for number in range(900)]
+    await redis("RPUSH", "k", *items)
+    assert await redis.pipeline("LTRIM k 300 -271", "LREM k -100 1") == [b"OK", 100]
+    kept = items[300:330] + [each for each in items[330:630] if each != b"1"]
+    assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [len(kept), kept]
+    assert await redis("LRANGE", "k", 140, 150) == kept[140:151]
 
 
 @pytest.mark.threshold("kvnode.redis.state.list_memory.LISTS_REMEMBERED_MAX", lowered=True)
@@ -399,69 +367,55 @@ USES = {
 
 
 @pytest.mark.parametrize("use", USES)
-def test_commands_do_not_read_the_tombstones_that_a_list_has_left(no_passes, use):
-    async def test(site):
-        redis = site.connect()
-        await redis("RPUSH", "k", "a", "b", "c")
-        requests = record_requests(site)
-        for _ in range(40):
-            await redis.pipeline(*USES[use])
-        written = {
-            each.key for each in requests if each.collection and type(each) is not ScanRequest
-        }
-        requests.clear()
-        await redis.pipeline(
-            "EXISTS k", "TYPE k", "LLEN k", "LRANGE k 0 10", "LINDEX k -1", *USES[use], "LPOP k 9",
-            "BRPOP k 0.001", "DEL k",
-        )  # fmt: skip
-        scans = [each for each in requests if type(each) is ScanRequest]
-        assert len(written) >= 40 and scans
-        for scan in scans:
-            assert scan.start.startswith(MEMBER_MARK + FIRST) and scan.end
-            assert sum(scan.start <= name < scan.end for name in written) <= 6
-
-    on_a_node(test)
+async def test_commands_do_not_read_the_tombstones_that_a_list_has_left(site, no_passes, use):
+    redis = site.connect()
+    await redis("RPUSH", "k", "a", "b", "c")
+    requests = record_requests(site)
+    for _ in range(40):
+        await redis.pipeline(*USES[use])
+    written = {each.key for each in requests if each.collection and type(each) is not ScanRequest}
+    requests.clear()
+    await redis.pipeline(
+        "EXISTS k", "TYPE k", "LLEN k", "LRANGE k 0 10", "LINDEX k -1", *USES[use], "LPOP k 9",
+        "BRPOP k 0.001", "DEL k",
+    )  # fmt: skip
+    scans = [each for each in requests if type(each) is ScanRequest]
+    assert len(written) >= 40 and scans
+    for scan in scans:
+        assert scan.start.startswith(MEMBER_MARK + FIRST) and scan.end
+        assert sum(scan.start <= name < scan.end for name in written) <= 6
 
 
-def test_consecutive_pushes_are_joined_and_get_their_own_replies():
-    async def test(site):
-        redis = site.connect()
-        await redis("RPUSH", "k", "a")
-        await until(lambda: site.redis.is_idle)
-        requests = record_requests(site)
-        assert await redis.pipeline("LPUSH k b", "LPUSH k c d", "LPUSH k e") == [2, 4, 5]
-        assert sum(getattr(each, "with_header", False) for each in requests) <= 2
-        too_large = ("RPUSH", "k", b"x" * (1_000 - CLAIM_BYTES + 1))
-        first, refused, last = await redis.pipeline("RPUSH k f", too_large, "RPUSH k g")
-        assert (first, last) == (6, 7) and "at most 936 bytes" in refused.text
-        assert b"".join(await redis("LRANGE", "k", 0, -1)) == b"edcbafg"
-
-    on_a_node(test, value_bytes=1_000)
+@pytest.mark.site(value_bytes=1_000)
+async def test_consecutive_pushes_are_joined_and_get_their_own_replies(site):
+    redis = site.connect()
+    await redis("RPUSH", "k", "a")
+    await until(lambda: site.redis.is_idle)
+    requests = record_requests(site)
+    assert await redis.pipeline("LPUSH k b", "LPUSH k c d", "LPUSH k e") == [2, 4, 5]
+    assert sum(getattr(each, "with_header", False) for each in requests) <= 2
+    too_large = ("RPUSH", "k", b"x" * (1_000 - CLAIM_BYTES + 1))
+    first, refused, last = await redis.pipeline("RPUSH k f", too_large, "RPUSH k g")
+    assert (first, last) == (6, 7) and "at most 936 bytes" in refused.text
+    assert b"".join(await redis("LRANGE", "k", 0, -1)) == b"edcbafg"
 
 
 # ---- limits and rights -----------------------------------------------------------------------
 
 
-def test_the_largest_item_can_be_popped_and_is_moved_only_to_a_key_that_fits_its_claim():
-    async def test(site):
-        redis, item = site.connect(), b"\0" * (1_000 - CLAIM_BYTES)
-        await redis("RPUSH", "k", item)
-        assert "together" in (await redis("RPOPLPUSH", "k", "d" * 100)).text
-        assert await redis("LPOP", "k") == item
-
-    on_a_node(test, value_bytes=1_000)
+@pytest.mark.site(value_bytes=1_000)
+async def test_the_largest_item_can_be_popped_and_is_moved_only_to_a_key_that_fits_its_claim(site):
+    redis, item = site.connect(), b"\0" * (1_000 - CLAIM_BYTES)
+    await redis("RPUSH", "k", item)
+    assert "together" in (await redis("RPOPLPUSH", "k", "d" * 100)).text
+    assert await redis("LPOP", "k") == item
 
 
-def test_a_move_to_another_type_leaves_the_source_as_it_is():
-    async def test(site):
-        redis = site.connect()
-        _, _, refused, left = await redis.pipeline(
-            "SET s v", "RPUSH k a", "RPOPLPUSH k s", "LLEN k"
-        )
-        assert refused.text.startswith("WRONGTYPE") and left == 1
-        assert await redis("RPOPLPUSH", "none", "s") is None
-
-    on_a_node(test)
+async def test_a_move_to_another_type_leaves_the_source_as_it_is(site):
+    redis = site.connect()
+    _, _, refused, left = await redis.pipeline("SET s v", "RPUSH k a", "RPOPLPUSH k s", "LLEN k")
+    assert refused.text.startswith("WRONGTYPE") and left == 1
+    assert await redis("RPOPLPUSH", "none", "s") is None
 
 
 def test_a_push_needs_the_write_right_and_a_pop_or_a_move_both_rights():

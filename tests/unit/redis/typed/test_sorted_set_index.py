@@ -54,83 +54,65 @@ async def drain_the_head(redis):
     assert await redis("ZREMRANGEBYSCORE", "k", "-inf", -1) == bounds.REMOVALS_PER_NARROWING
 
 
-def test_every_change_leaves_one_index_entry_for_each_member():
-    async def test(site):
-        lines = ["ZADD k 1 a 2 b 3 c 4 d", "ZADD k 5 a", "ZADD k 1 a", "ZINCRBY k 1 b"]
-        lines += ["ZINCRBY k -1 b", "ZADD k GT 9 b", "ZREM k c", "ZADD k 0 e", "ZPOPMIN k"]
-        await site.connect().pipeline(*lines)
-        expected = [Scored(1, b"a"), Scored(4, b"d"), Scored(9, b"b")]
-        assert await index_of(site) == [each.entry for each in expected]
-
-    on_a_node(test)
+async def test_every_change_leaves_one_index_entry_for_each_member(site):
+    lines = ["ZADD k 1 a 2 b 3 c 4 d", "ZADD k 5 a", "ZADD k 1 a", "ZINCRBY k 1 b"]
+    lines += ["ZINCRBY k -1 b", "ZADD k GT 9 b", "ZREM k c", "ZADD k 0 e", "ZPOPMIN k"]
+    await site.connect().pipeline(*lines)
+    expected = [Scored(1, b"a"), Scored(4, b"d"), Scored(9, b"b")]
+    assert await index_of(site) == [each.entry for each in expected]
 
 
-def test_a_reader_returns_a_moved_member_at_its_new_place_and_deletes_the_old_entry():
-    async def test(site):
-        redis, moved = site.connect(), Scored(3, b"a")
-        await redis("ZADD", "k", 1, "a", 2, "b")
-        await write(site, {member_name(b"a"): moved.value})
-        assert await redis("ZRANGE", "k", 0, -1, "WITHSCORES") == [b"b", b"2", b"a", b"3"]
-        while Scored(1, b"a").entry in await index_of(site):
-            await site.run_steps(sleep(0.01))
-
-    on_a_node(test)
+async def test_a_reader_returns_a_moved_member_at_its_new_place_and_deletes_the_old_entry(site):
+    redis, moved = site.connect(), Scored(3, b"a")
+    await redis("ZADD", "k", 1, "a", 2, "b")
+    await write(site, {member_name(b"a"): moved.value})
+    assert await redis("ZRANGE", "k", 0, -1, "WITHSCORES") == [b"b", b"2", b"a", b"3"]
+    while Scored(1, b"a").entry in await index_of(site):
+        await site.run_steps(sleep(0.01))
 
 
-def test_an_entry_that_is_newer_than_its_member_is_skipped_and_left_to_a_sweep():
-    async def test(site):
-        redis, host, orphan = site.connect(), site.redis.host, Scored(0, b"b").entry
-        await redis("ZADD", "k", 1, "a", 2, "b")
-        cutoff_ms = host.wall_ms()
-        await write(site, {orphan: b""})
-        lines = ["ZRANGE k 0 0", "ZCOUNT k 0 9", "ZRANK k a"]
-        assert await redis.pipeline(*lines) == [[b"a"], 2, 0]
-        await run_job(site, check, b"k")
-        assert (await stored_header(site, b"k")).sweep_due() is not None
-        await site.run_steps(sweep(node_session(host, "default"), b"k", cutoff_ms))
-        assert orphan in await index_of(site)
-        await run_job(site, sweep, b"k")
-        assert await index_of(site) == [Scored(1, b"a").entry, Scored(2, b"b").entry]
-        await run_job(site, check, b"k")
-        assert (await stored_header(site, b"k")).sweep_due() is None
-
-    on_a_node(test)
+async def test_an_entry_that_is_newer_than_its_member_is_skipped_and_left_to_a_sweep(site):
+    redis, host, orphan = site.connect(), site.redis.host, Scored(0, b"b").entry
+    await redis("ZADD", "k", 1, "a", 2, "b")
+    cutoff_ms = host.wall_ms()
+    await write(site, {orphan: b""})
+    lines = ["ZRANGE k 0 0", "ZCOUNT k 0 9", "ZRANK k a"]
+    assert await redis.pipeline(*lines) == [[b"a"], 2, 0]
+    await run_job(site, check, b"k")
+    assert (await stored_header(site, b"k")).sweep_due() is not None
+    await site.run_steps(sweep(node_session(host, "default"), b"k", cutoff_ms))
+    assert orphan in await index_of(site)
+    await run_job(site, sweep, b"k")
+    assert await index_of(site) == [Scored(1, b"a").entry, Scored(2, b"b").entry]
+    await run_job(site, check, b"k")
+    assert (await stored_header(site, b"k")).sweep_due() is None
 
 
-def test_a_reader_requests_a_sweep_for_an_entry_whose_member_is_overdue():
-    async def test(site):
-        redis, host = site.connect(), site.redis.host
-        await redis("ZADD", "k", 1, "a")
-        await write(site, {Scored(0, b"never written").entry: b""})
-        host.limits = dataclasses.replace(host.limits, max_skew_ms=1)
-        while (await stored_header(site, b"k")).sweep_due() is None:
-            assert await redis("ZRANGE", "k", 0, -1) == [b"a"]
-
-    on_a_node(test)
+async def test_a_reader_requests_a_sweep_for_an_entry_whose_member_is_overdue(site):
+    redis, host = site.connect(), site.redis.host
+    await redis("ZADD", "k", 1, "a")
+    await write(site, {Scored(0, b"never written").entry: b""})
+    host.limits = dataclasses.replace(host.limits, max_skew_ms=1)
+    while (await stored_header(site, b"k")).sweep_due() is None:
+        assert await redis("ZRANGE", "k", 0, -1) == [b"a"]
 
 
-def test_a_sweep_restores_a_missing_index_entry():
-    async def test(site):
-        redis = site.connect()
-        await redis("ZADD", "k", 1, "a", 2, "b")
-        await write(site, {Scored(1, b"a").entry: None})
-        await run_job(site, check, b"k")
-        await run_job(site, sweep, b"k")
-        assert await redis("ZRANGE", "k", 0, -1) == [b"a", b"b"]
-
-    on_a_node(test)
+async def test_a_sweep_restores_a_missing_index_entry(site):
+    redis = site.connect()
+    await redis("ZADD", "k", 1, "a", 2, "b")
+    await write(site, {Scored(1, b"a").entry: None})
+    await run_job(site, check, b"k")
+    await run_job(site, sweep, b"k")
+    assert await redis("ZRANGE", "k", 0, -1) == [b"a", b"b"]
 
 
-def test_a_key_that_has_only_a_stale_entry_leaves_no_record():
-    async def test(site):
-        await write(site, {Scored(0, b"never written").entry: b""})
-        assert await site.connect().pipeline("EXISTS k", "ZCARD k") == [0, 0]
-        await site.run_steps(check(node_session(site.redis.host, "default"), b"k", 1 << 42))
-        await run_job(site, sweep, b"k")
-        assert await stored_members(site, b"k") == 0
-        assert (await stored_header(site, b"k")).sweep_due() is None
-
-    on_a_node(test)
+async def test_a_key_that_has_only_a_stale_entry_leaves_no_record(site):
+    await write(site, {Scored(0, b"never written").entry: b""})
+    assert await site.connect().pipeline("EXISTS k", "ZCARD k") == [0, 0]
+    await site.run_steps(check(node_session(site.redis.host, "default"), b"k", 1 << 42))
+    await run_job(site, sweep, b"k")
+    assert await stored_members(site, b"k") == 0
+    assert (await stored_header(site, b"k")).sweep_due() is None
 
 
 @pytest.mark.threshold("kvnode.redis.typed.zsets.bounds.REMOVALS_PER_NARROWING")
@@ -150,40 +132,31 @@ def test_readers_begin_behind_the_removed_members(monkeypatch):
     on_a_node(test)
 
 
-def test_a_member_that_is_added_among_the_removed_ones_is_found_at_once():
-    async def test(site):
-        redis = site.connect()
-        for line in ("ZADD k -5 late", "ZINCRBY k -5 late"):
-            await drain_the_head(redis)
-            assert (await redis.pipeline(line, "ZPOPMIN k"))[1] == [b"late", b"-5"]
-
-    on_a_node(test)
+async def test_a_member_that_is_added_among_the_removed_ones_is_found_at_once(site):
+    redis = site.connect()
+    for line in ("ZADD k -5 late", "ZINCRBY k -5 late"):
+        await drain_the_head(redis)
+        assert (await redis.pipeline(line, "ZPOPMIN k"))[1] == [b"late", b"-5"]
 
 
-def test_narrowing_does_not_hide_a_member_that_is_added_at_any_of_its_steps():
-    async def test(site):
-        redis, last = site.connect(), Scored(5, b"gone").entry
+async def test_narrowing_does_not_hide_a_member_that_is_added_at_any_of_its_steps(site):
+    redis, last = site.connect(), Scored(5, b"gone").entry
 
-        def perform(step):
-            return (yield step)
+    def perform(step):
+        return (yield step)
 
-        for pause in range(3):
-            await redis.pipeline("DEL k", "ZADD k 9 a")
-            steps, result = bounds.narrow(await opened(site), last, is_from_top=False), None
-            for number in range(3):
-                if number == pause:
-                    await redis("ZADD", "k", 1, "late")
-                result = await site.run_steps(perform(steps.send(result)))
-            assert await redis("ZRANGE", "k", 0, -1) == [b"late", b"a"], pause
-
-    on_a_node(test)
+    for pause in range(3):
+        await redis.pipeline("DEL k", "ZADD k 9 a")
+        steps, result = bounds.narrow(await opened(site), last, is_from_top=False), None
+        for number in range(3):
+            if number == pause:
+                await redis("ZADD", "k", 1, "late")
+            result = await site.run_steps(perform(steps.send(result)))
+        assert await redis("ZRANGE", "k", 0, -1) == [b"late", b"a"], pause
 
 
-def test_pipelined_adds_read_the_header_once(monkeypatch):
-    async def test(site):
-        redis = site.connect()
-        requests = record_requests(site, monkeypatch)
-        assert await redis.pipeline(*[f"ZADD k {n} m{n}" for n in range(20)]) == [1] * 20
-        assert sum(type(each) is Read and each.with_header for each in requests) == 1
-
-    on_a_node(test)
+async def test_pipelined_adds_read_the_header_once(site, monkeypatch):
+    redis = site.connect()
+    requests = record_requests(site, monkeypatch)
+    assert await redis.pipeline(*[f"ZADD k {n} m{n}" for n in range(20)]) == [1] * 20
+    assert sum(type(each) is Read and each.with_header for each in requests) == 1

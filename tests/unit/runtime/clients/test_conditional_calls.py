@@ -23,7 +23,7 @@ from kvproto.conditional import (
     encode_result,
 )
 from tests.support.fakes.executor_host import ScriptedHost
-from tests.unit.runtime.builders import ALONE, Site, auto_sync, run
+from tests.unit.runtime.builders import ALONE, Site, auto_sync
 from tests.unit.runtime.clients.builders import Unary
 
 CALL = ConditionalCall("", b"k", ConditionalRequest(Action.PUT, Condition.ABSENT, b"v"))
@@ -133,30 +133,27 @@ def caller_of(site):
 
 
 @pytest.mark.parametrize("name", [{"key": b"k"}, {"entry": {"collection": b"c", "key": b"k"}}])
-def test_every_action_and_condition_works_as_a_unary_call(name):
-    async def test():
-        async with Site(ENABLED) as site:
-            auto_sync(site)
-            call, put = caller_of(site), {**name, "action": pb.ACTION_PUT}
-            absent = await call(**name)
-            assert (absent.version, absent.HasField("value")) == (0, False)
-            first = await call(**put, condition=pb.IF_ABSENT, value=b"", ttl_ms=3_600_000)
-            lost = await call(**put, condition=pb.IF_ABSENT, value=b"other")
-            assert (first.verdict, lost.verdict) == (pb.VERDICT_WON, pb.VERDICT_FAILED)
-            assert lost.version == first.version
-            assert lost.HasField("value") and lost.expires_ms > wall_ms()
-            await call(**put, condition=pb.IF_VERSION, version=first.version, value=b"4")
-            await call(**put, condition=pb.IF_EQUALS, expected=b"4", value=b"5")
-            assert (await call(**name, action=pb.ACTION_ADD)).value == b"6"
-            assert (await call(**name, action=pb.ACTION_ADD, amount=-9)).value == b"-3"
-            deleted = await call(**name, action=pb.ACTION_DELETE, condition=pb.IF_PRESENT)
-            assert deleted.verdict == pb.VERDICT_WON
-            assert (await call(**name)).version == 0
-            counts = {(op, outcome): sum(one.counts) for op, outcome, one in site.clients.latencies}
-            assert (counts["get_latest", "ok"], counts["conditional", "ok"]) == (2, 7)
-            assert site.node.coordinator.conditional.stats.failed_conditions == 1
-
-    run(test)
+async def test_every_action_and_condition_works_as_a_unary_call(name):
+    async with Site(ENABLED) as site:
+        auto_sync(site)
+        call, put = caller_of(site), {**name, "action": pb.ACTION_PUT}
+        absent = await call(**name)
+        assert (absent.version, absent.HasField("value")) == (0, False)
+        first = await call(**put, condition=pb.IF_ABSENT, value=b"", ttl_ms=3_600_000)
+        lost = await call(**put, condition=pb.IF_ABSENT, value=b"other")
+        assert (first.verdict, lost.verdict) == (pb.VERDICT_WON, pb.VERDICT_FAILED)
+        assert lost.version == first.version
+        assert lost.HasField("value") and lost.expires_ms > wall_ms()
+        await call(**put, condition=pb.IF_VERSION, version=first.version, value=b"4")
+        await call(**put, condition=pb.IF_EQUALS, expected=b"4", value=b"5")
+        assert (await call(**name, action=pb.ACTION_ADD)).value == b"6"
+        assert (await call(**name, action=pb.ACTION_ADD, amount=-9)).value == b"-3"
+        deleted = await call(**name, action=pb.ACTION_DELETE, condition=pb.IF_PRESENT)
+        assert deleted.verdict == pb.VERDICT_WON
+        assert (await call(**name)).version == 0
+        counts = {(op, outcome): sum(one.counts) for op, outcome, one in site.clients.latencies}
+        assert (counts["get_latest", "ok"], counts["conditional", "ok"]) == (2, 7)
+        assert site.node.coordinator.conditional.stats.failed_conditions == 1
 
 
 @pytest.mark.parametrize(
@@ -170,70 +167,58 @@ def test_every_action_and_condition_works_as_a_unary_call(name):
         ({"action": pb.ACTION_PUT, "is_first": True}, "is_first requires a write_id"),
     ],
 )
-def test_an_invalid_unary_call_is_rejected_with_the_reason(fields, message):
-    async def test():
-        async with Site(ENABLED) as site:
-            request = pb.ConditionalRequest(key=b"k", **fields)
-            status, failure = await Unary(site).refused("Conditional", request)
-            assert status is grpc.StatusCode.INVALID_ARGUMENT
-            assert message in failure.message
-
-    run(test)
+async def test_an_invalid_unary_call_is_rejected_with_the_reason(fields, message):
+    async with Site(ENABLED) as site:
+        request = pb.ConditionalRequest(key=b"k", **fields)
+        status, failure = await Unary(site).refused("Conditional", request)
+        assert status is grpc.StatusCode.INVALID_ARGUMENT
+        assert message in failure.message
 
 
-def test_a_unary_put_without_a_condition_keeps_the_expiry_on_request():
-    async def test():
-        async with Site(ENABLED) as site:
-            auto_sync(site)
-            call, put = caller_of(site), {"key": b"k", "action": pb.ACTION_PUT}
-            await call(**put, value=b"old", ttl_ms=3_600_000)
-            before = await call(key=b"k")
-            await call(**put, value=b"new", keep_ttl=True)
-            after = await call(key=b"k")
-            assert after.value == b"new"
-            assert after.expires_ms == before.expires_ms > 0
-
-    run(test)
+async def test_a_unary_put_without_a_condition_keeps_the_expiry_on_request():
+    async with Site(ENABLED) as site:
+        auto_sync(site)
+        call, put = caller_of(site), {"key": b"k", "action": pb.ACTION_PUT}
+        await call(**put, value=b"old", ttl_ms=3_600_000)
+        before = await call(key=b"k")
+        await call(**put, value=b"new", keep_ttl=True)
+        after = await call(key=b"k")
+        assert after.value == b"new"
+        assert after.expires_ms == before.expires_ms > 0
 
 
-def test_the_trailer_of_an_uncertain_call_resolves_it():
-    async def test():
-        async with Site(ENABLED) as site:
-            auto_sync(site)
-            deliver = site.post.to_client
+async def test_the_trailer_of_an_uncertain_call_resolves_it():
+    async with Site(ENABLED) as site:
+        auto_sync(site)
+        deliver = site.post.to_client
 
-            def lose_result(session, results):
-                site.post.to_client = deliver
-                site.clients.is_draining = True  # The node then does not retry.
-                deliver(session, [LOST._replace(id=each.id) for each in results])
+        def lose_result(session, results):
+            site.post.to_client = deliver
+            site.clients.is_draining = True  # The node then does not retry.
+            deliver(session, [LOST._replace(id=each.id) for each in results])
 
-            site.post.to_client = lose_result
-            add = {"key": b"k", "action": pb.ACTION_ADD}
-            status, failure = await Unary(site).refused("Conditional", pb.ConditionalRequest(**add))
-            assert (status, failure.outcome) == (
-                grpc.StatusCode.DEADLINE_EXCEEDED,
-                pb.UNCERTAIN_OUTCOME,
-            )
-            site.clients.is_draining = False
-            call = caller_of(site)
-            again = await call(**add, write_id=failure.write_id, timestamp=failure.timestamp)
-            assert (again.verdict, again.value) == (pb.VERDICT_WON, b"1")
-            assert (await call(key=b"k")).value == b"1"
-
-    run(test)
+        site.post.to_client = lose_result
+        add = {"key": b"k", "action": pb.ACTION_ADD}
+        status, failure = await Unary(site).refused("Conditional", pb.ConditionalRequest(**add))
+        assert (status, failure.outcome) == (
+            grpc.StatusCode.DEADLINE_EXCEEDED,
+            pb.UNCERTAIN_OUTCOME,
+        )
+        site.clients.is_draining = False
+        call = caller_of(site)
+        again = await call(**add, write_id=failure.write_id, timestamp=failure.timestamp)
+        assert (again.verdict, again.value) == (pb.VERDICT_WON, b"1")
+        assert (await call(key=b"k")).value == b"1"
 
 
-def test_without_memory_a_read_is_rejected_and_a_false_condition_omits_the_value():
-    async def test():
-        async with Site(ENABLED) as site:
-            auto_sync(site)
-            call, put = caller_of(site), {"key": b"k", "action": pb.ACTION_PUT}
-            won = await call(**put, value=os.urandom(1_000))
-            site.clients._answers.take(site.limits.clients_bytes)
-            lost = await call(**put, condition=pb.IF_ABSENT)
-            assert (lost.verdict, lost.version) == (pb.VERDICT_FAILED, won.version)
-            assert not lost.HasField("value")
-            _, failure = await Unary(site).refused("Conditional", pb.ConditionalRequest(key=b"k"))
-            assert failure.code == pb.OVERLOADED
-
-    run(test)
+async def test_without_memory_a_read_is_rejected_and_a_false_condition_omits_the_value():
+    async with Site(ENABLED) as site:
+        auto_sync(site)
+        call, put = caller_of(site), {"key": b"k", "action": pb.ACTION_PUT}
+        won = await call(**put, value=os.urandom(1_000))
+        site.clients._answers.take(site.limits.clients_bytes)
+        lost = await call(**put, condition=pb.IF_ABSENT)
+        assert (lost.verdict, lost.version) == (pb.VERDICT_FAILED, won.version)
+        assert not lost.HasField("value")
+        _, failure = await Unary(site).refused("Conditional", pb.ConditionalRequest(key=b"k"))
+        assert failure.code == pb.OVERLOADED

@@ -41,7 +41,7 @@ from kvproto.parts import Manifest
 from kvproto.traces import pack
 from tests.support.fakes.spans import Spans
 from tests.unit.core.builders import KEY, topology
-from tests.unit.runtime.builders import HERE, propagated, run, validator
+from tests.unit.runtime.builders import HERE, propagated, validator
 from tests.unit.runtime.clients.builders import JUDGE, UnreadStream, calling
 
 READ, PUT, DELETE, ADD = Action
@@ -146,17 +146,14 @@ def test_a_full_queue_rejects_a_read_but_never_changes_the_verdict_of_a_write(sh
         assert shorten(kept) == kept
 
 
-def test_a_large_result_is_sent_on_the_bulk_stream():
-    async def test():
-        main, bulk = UnreadStream(), UnreadStream()
-        main.stream.bulk = bulk.stream
-        main.stream.expect(2)
-        main.stream.push([result_of(Verdict.WON, LARGE, 1), result_of(Verdict.WON, b"v", 2)])
-        await main.read()
-        await bulk.read()
-        assert [[each.id for each in one.received] for one in (main, bulk)] == [[2], [1]]
-
-    run(test)
+async def test_a_large_result_is_sent_on_the_bulk_stream():
+    main, bulk = UnreadStream(), UnreadStream()
+    main.stream.bulk = bulk.stream
+    main.stream.expect(2)
+    main.stream.push([result_of(Verdict.WON, LARGE, 1), result_of(Verdict.WON, b"v", 2)])
+    await main.read()
+    await bulk.read()
+    assert [[each.id for each in one.received] for one in (main, bulk)] == [[2], [1]]
 
 
 def test_only_the_new_value_is_staged_and_never_as_a_hint():

@@ -20,7 +20,7 @@ from kvproto.expiry import NEVER
 from tests.support.fakes.executor_host import ME, STORED, ScriptedHost
 from tests.support.headers import hlc_of_ms
 from tests.unit.core.builders import WALL_MS
-from tests.unit.runtime.builders import ALONE, Site, auto_sync, run, turns
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, turns
 from tests.unit.runtime.clients.builders import JUDGE
 
 NEWER = hlc_of_ms(WALL_MS + 5_000)
@@ -31,36 +31,32 @@ def _fixed_time(monkeypatch) -> None:
     monkeypatch.setattr(executor, "wall_ms", lambda: WALL_MS)
 
 
-def test_mixed_batch_returns_its_results_in_request_order(monkeypatch) -> None:
+async def test_mixed_batch_returns_its_results_in_request_order(monkeypatch) -> None:
     monkeypatch.undo()
-
-    async def test() -> None:
-        async with Site(ALONE) as site:
-            auto_sync(site)
-            execute = site.clients.executor.execute
-            await execute([Write("", b"a", Put(b"1")), Write("", b"b", Put(b"2"))], ME)
-            results: Any = await execute(
-                [
-                    Write("", b"count", Increment(b"5")),
-                    Read("", b"a"),
-                    Read("nowhere", b"a"),
-                    Write("", b"missing", Touch(NEVER)),
-                    Write("", b"b", Delete()),
-                    Write("", b"field", Put(b"3"), collection=b"hash"),
-                ],
-                ME,
-            )
-            count, a, unknown, touched, *written = results
-            assert (count.number, a.value, touched.number) == (b"5", b"1", b"0")
-            assert (unknown.code, unknown.outcome) == (ErrorCode.UNKNOWN_KEYSPACE, Outcome.NONE)
-            assert [each.acked for each in written] == [(1,), (1,)]
-            reads = [Read("", b"b"), Read("", b"field"), Read("", b"field", b"hash")]
-            found: Any = await execute(reads, ME)
-            assert [each.value for each in found] == [None, None, b"3"]
-            assert await execute([], ME) == []
-            assert site.clients._sessions == {}
-
-    run(test)
+    async with Site(ALONE) as site:
+        auto_sync(site)
+        execute = site.clients.executor.execute
+        await execute([Write("", b"a", Put(b"1")), Write("", b"b", Put(b"2"))], ME)
+        results: Any = await execute(
+            [
+                Write("", b"count", Increment(b"5")),
+                Read("", b"a"),
+                Read("nowhere", b"a"),
+                Write("", b"missing", Touch(NEVER)),
+                Write("", b"b", Delete()),
+                Write("", b"field", Put(b"3"), collection=b"hash"),
+            ],
+            ME,
+        )
+        count, a, unknown, touched, *written = results
+        assert (count.number, a.value, touched.number) == (b"5", b"1", b"0")
+        assert (unknown.code, unknown.outcome) == (ErrorCode.UNKNOWN_KEYSPACE, Outcome.NONE)
+        assert [each.acked for each in written] == [(1,), (1,)]
+        reads = [Read("", b"b"), Read("", b"field"), Read("", b"field", b"hash")]
+        found: Any = await execute(reads, ME)
+        assert [each.value for each in found] == [None, None, b"3"]
+        assert await execute([], ME) == []
+        assert site.clients._sessions == {}
 
 
 @pytest.mark.parametrize(
@@ -149,22 +145,19 @@ def test_closed_node_applies_nothing() -> None:
     assert host.writes == []
 
 
-def test_cancelled_batch_ends_its_session_and_drops_its_queued_increment() -> None:
-    async def test() -> None:
-        host = ScriptedHost(None, None)  # The first increment and the put are never answered.
-        add = Write("", b"n", Increment(b"1"))
-        first = asyncio.create_task(host.executor.execute([add], ME))
-        second = asyncio.create_task(host.executor.execute([add, Write("", b"k", Put(b"v"))], ME))
-        await turns()
-        assert host.open_sessions == 2
-        second.cancel()
-        await turns()
-        assert host.open_sessions == 1
-        writer = host.executor._increments._writers.of(host.writes[0].key)
-        assert [waiter.requester.is_cancelled for _, waiter in writer.waiting] == [True]
-        first.cancel()
-
-    run(test)
+async def test_cancelled_batch_ends_its_session_and_drops_its_queued_increment() -> None:
+    host = ScriptedHost(None, None)  # The first increment and the put are never answered.
+    add = Write("", b"n", Increment(b"1"))
+    first = asyncio.create_task(host.executor.execute([add], ME))
+    second = asyncio.create_task(host.executor.execute([add, Write("", b"k", Put(b"v"))], ME))
+    await turns()
+    assert host.open_sessions == 2
+    second.cancel()
+    await turns()
+    assert host.open_sessions == 1
+    writer = host.executor._increments._writers.of(host.writes[0].key)
+    assert [waiter.requester.is_cancelled for _, waiter in writer.waiting] == [True]
+    first.cancel()
 
 
 def test_result_is_reported_while_another_request_of_its_batch_is_unanswered() -> None:
@@ -176,34 +169,30 @@ def test_result_is_reported_while_another_request_of_its_batch_is_unanswered() -
     assert host.open_sessions == 0
 
 
-def test_scans_return_pages_with_cursors_in_a_batch_with_other_requests(monkeypatch) -> None:
+async def test_scans_return_pages_with_cursors_in_a_batch_with_other_requests(monkeypatch) -> None:
     monkeypatch.undo()
-
-    async def test() -> None:
-        async with Site(ALONE) as site:
-            auto_sync(site)
-            execute: Any = site.clients.executor.execute
-            entries = [Write("", key, Put(key * 2), b"room") for key in (b"a", b"b", b"c")]
-            await execute([Write("", b"plain", Put(b"v")), *entries], ME)
-            latest = ScanRequest("", ScanDetail.ITEMS, b"room", is_reverse=True, limit=2)
-            page, read, invalid = await execute(
-                [latest, Read("", b"plain"), ScanRequest("", start=b"a")], ME
-            )
-            assert (page.keys, [row.value for row in page.rows]) == ([b"c", b"b"], [b"cc", b"bb"])
-            assert read.value == b"v"
-            assert (invalid.code, invalid.outcome) == (ErrorCode.INVALID_REQUEST, Outcome.NONE)
-            (rest,) = await execute([latest._replace(cursor=page.cursor)], ME)
-            assert (rest.keys, rest.cursor) == ([b"a"], b"")
-            for what, expected in ((ScanDetail.KEYS, b"plain"), (ScanDetail.COLLECTIONS, b"room")):
-                (page,) = await execute([ScanRequest("", what)], ME)
-                found = list(page.keys)
-                while page.cursor:
-                    (page,) = await execute([ScanRequest("", what, cursor=page.cursor)], ME)
-                    found += page.keys
-                assert found == [expected]
-            assert site.clients._sessions == {}
-
-    run(test)
+    async with Site(ALONE) as site:
+        auto_sync(site)
+        execute: Any = site.clients.executor.execute
+        entries = [Write("", key, Put(key * 2), b"room") for key in (b"a", b"b", b"c")]
+        await execute([Write("", b"plain", Put(b"v")), *entries], ME)
+        latest = ScanRequest("", ScanDetail.ITEMS, b"room", is_reverse=True, limit=2)
+        page, read, invalid = await execute(
+            [latest, Read("", b"plain"), ScanRequest("", start=b"a")], ME
+        )
+        assert (page.keys, [row.value for row in page.rows]) == ([b"c", b"b"], [b"cc", b"bb"])
+        assert read.value == b"v"
+        assert (invalid.code, invalid.outcome) == (ErrorCode.INVALID_REQUEST, Outcome.NONE)
+        (rest,) = await execute([latest._replace(cursor=page.cursor)], ME)
+        assert (rest.keys, rest.cursor) == ([b"a"], b"")
+        for what, expected in ((ScanDetail.KEYS, b"plain"), (ScanDetail.COLLECTIONS, b"room")):
+            (page,) = await execute([ScanRequest("", what)], ME)
+            found = list(page.keys)
+            while page.cursor:
+                (page,) = await execute([ScanRequest("", what, cursor=page.cursor)], ME)
+                found += page.keys
+            assert found == [expected]
+        assert site.clients._sessions == {}
 
 
 def test_scan_is_checked_against_the_permissions_of_the_caller() -> None:
@@ -213,14 +202,11 @@ def test_scan_is_checked_against_the_permissions_of_the_caller() -> None:
     assert (denied.code, denied.outcome) == (ErrorCode.PERMISSION_DENIED, Outcome.NONE)
 
 
-def test_scan_in_flight_fails_when_the_node_turns_its_clients_away() -> None:
-    async def test() -> None:
-        async with Site(ALONE) as site:
-            site.pump.close()  # No turn answers the scan.
-            scan = asyncio.create_task(site.clients.executor.execute([ScanRequest("")], ME))
-            await turns()
-            site.clients.turn_away()
-            (failure,) = await scan
-            assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NONE)
-
-    run(test)
+async def test_scan_in_flight_fails_when_the_node_turns_its_clients_away() -> None:
+    async with Site(ALONE) as site:
+        site.pump.close()  # No turn answers the scan.
+        scan = asyncio.create_task(site.clients.executor.execute([ScanRequest("")], ME))
+        await turns()
+        site.clients.turn_away()
+        (failure,) = await scan
+        assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NONE)

@@ -17,7 +17,7 @@ from kvnode.runtime.clients.increments import IncrementCombiner
 from kvnode.runtime.clients.requests import Caller
 from kvproto import kv_pb2
 from tests.unit.core.builders import WALL_MS, put, topology
-from tests.unit.runtime.builders import Site, run
+from tests.unit.runtime.builders import Site
 
 ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
 
@@ -92,24 +92,21 @@ def test_uncertain_increment_stays_in_the_total_and_a_rejected_one_does_not(
     assert core.totals()[1] == [next_total]
 
 
-def test_increment_rpc_returns_the_new_value() -> None:
-    async def test() -> None:
-        async with Site(ALONE) as site:
-            request_sync = site.pump._request_sync
-            site.pump._request_sync = lambda at: (request_sync(at), site.sync())[0]
-            call: Any = site.channel().unary_unary("/kvnode.v1.KV/Increment")
+async def test_increment_rpc_returns_the_new_value() -> None:
+    async with Site(ALONE) as site:
+        request_sync = site.pump._request_sync
+        site.pump._request_sync = lambda at: (request_sync(at), site.sync())[0]
+        call: Any = site.channel().unary_unary("/kvnode.v1.KV/Increment")
 
-            async def increment(**fields: Any) -> int:
-                data = kv_pb2.IncrementRequest(key=b"k", **fields).SerializeToString()
-                return kv_pb2.IncrementResponse.FromString(await call(data, timeout=10)).value
+        async def increment(**fields: Any) -> int:
+            data = kv_pb2.IncrementRequest(key=b"k", **fields).SerializeToString()
+            return kv_pb2.IncrementResponse.FromString(await call(data, timeout=10)).value
 
-            assert await increment() == 1
-            assert await increment(by=-5) == -4
-            assert await increment(by=0) == -4
-            with pytest.raises(grpc.aio.AioRpcError, match="'by' must be at most"):
-                await increment(by=1 << 62)
-
-    run(test)
+        assert await increment() == 1
+        assert await increment(by=-5) == -4
+        assert await increment(by=0) == -4
+        with pytest.raises(grpc.aio.AioRpcError, match="'by' must be at most"):
+            await increment(by=1 << 62)
 
 
 @pytest.mark.parametrize(("outcome", "sent"), [(Outcome.NOT_APPLIED, 2), (Outcome.UNCERTAIN, 1)])

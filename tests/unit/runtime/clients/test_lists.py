@@ -19,7 +19,7 @@ from kvproto import kv_pb2
 from kvproto.expiry import NEVER
 from tests.support.core.list_pages import encode_page, list_of
 from tests.unit.core.builders import WALL_MS, generations_of_carts, record, tombstone, version
-from tests.unit.runtime.builders import ALONE, Site, auto_sync, run, validator
+from tests.unit.runtime.builders import ALONE, Site, auto_sync, validator
 from tests.unit.runtime.clients.scans import asked
 
 
@@ -135,42 +135,39 @@ def test_restore_skips_expired_values_and_rejects_invalid_records() -> None:
         restored_writes(request, now_ms=WALL_MS)
 
 
-def test_list_and_restore_work_as_unary_calls() -> None:
-    async def test() -> None:
-        async with Site(ALONE) as site:
-            auto_sync(site)
-            channel = site.channel()
+async def test_list_and_restore_work_as_unary_calls() -> None:
+    async with Site(ALONE) as site:
+        auto_sync(site)
+        channel = site.channel()
 
-            async def call(method: str, request: Any, answer: Any) -> Any:
-                ask: Any = channel.unary_unary(f"/kvnode.v1.KV/{method}")
-                return answer.FromString(await ask(request.SerializeToString(), timeout=10))
+        async def call(method: str, request: Any, answer: Any) -> Any:
+            ask: Any = channel.unary_unary(f"/kvnode.v1.KV/{method}")
+            return answer.FromString(await ask(request.SerializeToString(), timeout=10))
 
-            for name in (b"a", b"b"):
-                request = kv_pb2.PutRequest(key=name, value=bytes(1_000))
-                await call("Put", request, kv_pb2.PutResponse)
-            page = await call("List", kv_pb2.ListRequest(), kv_pb2.ListResponse)
-            assert sorted(entry.key for entry in page.entries) == [b"a", b"b"]
-            records = kv_pb2.ListRequest(what=ScanDetail.RECORDS)
-            page = await call("List", records, kv_pb2.ListResponse)
-            back = kv_pb2.RestoreRequest(entries=page.entries)
-            assert not (await call("Restore", back, kv_pb2.RestoreResponse)).expired
-            again = await call("List", records, kv_pb2.ListResponse)
-            assert {(one.key, one.value) for one in again.entries} == {
-                (one.key, one.value) for one in page.entries
-            }
-            with pytest.raises(grpc.aio.AioRpcError) as failed:
-                await call("List", kv_pb2.ListRequest(reverse=True), kv_pb2.ListResponse)
-            assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-            site.clients._answers.take(1 << 40)  # other clients' unread responses
-            with pytest.raises(grpc.aio.AioRpcError) as failed:
-                await call("List", kv_pb2.ListRequest(what=ScanDetail.ITEMS), kv_pb2.ListResponse)
-            assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-            site.clients.drain()
-            with pytest.raises(grpc.aio.AioRpcError) as failed:
-                await call("List", kv_pb2.ListRequest(), kv_pb2.ListResponse)
-            assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
-
-    run(test)
+        for name in (b"a", b"b"):
+            request = kv_pb2.PutRequest(key=name, value=bytes(1_000))
+            await call("Put", request, kv_pb2.PutResponse)
+        page = await call("List", kv_pb2.ListRequest(), kv_pb2.ListResponse)
+        assert sorted(entry.key for entry in page.entries) == [b"a", b"b"]
+        records = kv_pb2.ListRequest(what=ScanDetail.RECORDS)
+        page = await call("List", records, kv_pb2.ListResponse)
+        back = kv_pb2.RestoreRequest(entries=page.entries)
+        assert not (await call("Restore", back, kv_pb2.RestoreResponse)).expired
+        again = await call("List", records, kv_pb2.ListResponse)
+        assert {(one.key, one.value) for one in again.entries} == {
+            (one.key, one.value) for one in page.entries
+        }
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await call("List", kv_pb2.ListRequest(reverse=True), kv_pb2.ListResponse)
+        assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        site.clients._answers.take(1 << 40)  # other clients' unread responses
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await call("List", kv_pb2.ListRequest(what=ScanDetail.ITEMS), kv_pb2.ListResponse)
+        assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        site.clients.drain()
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await call("List", kv_pb2.ListRequest(), kv_pb2.ListResponse)
+        assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 def test_a_restored_value_without_expiry_gets_no_default_ttl() -> None:

@@ -17,7 +17,7 @@ from kvnode.storage.port import Position
 from kvproto import parts
 from kvproto.parts import Card, Manifest, card_of
 from tests.unit.core.builders import cart, generations_of_carts, topology
-from tests.unit.runtime.builders import Site, node, run
+from tests.unit.runtime.builders import Site, node
 
 OWNERS = 3
 
@@ -189,27 +189,24 @@ def test_node_that_is_not_responsible_deletes_nothing(store: Memory) -> None:
     assert store.values == before
 
 
-def test_local_client_gets_puts_and_deletes() -> None:
-    async def test() -> None:
-        async with Site(topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])) as site:
+async def test_local_client_gets_puts_and_deletes() -> None:
+    async with Site(topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])) as site:
 
-            def sync(_: Position) -> None:
-                asyncio.get_running_loop().call_soon(site.sync)
+        def sync(_: Position) -> None:
+            asyncio.get_running_loop().call_soon(site.sync)
 
-            site.pump._request_sync = sync
-            inside = LocalClient(site.clients.executor)
-            assert await inside.get("default", b"k", r=1) == ()
-            await inside.put("default", b"k", b"v")
-            assert await inside.get("default", b"k", r=1) == (b"v",)
-            await inside.delete("default", b"k")
-            assert await inside.get("default", b"k") == ()
-            with pytest.raises(LocalRequestFailed, match="none"):
-                await inside.put("none", b"k", b"v")
-            site.clients.drain()
-            with pytest.raises(LocalRequestFailed, match="stopping"):
-                await inside.get("default", b"k")
-
-    run(test)
+        site.pump._request_sync = sync
+        inside = LocalClient(site.clients.executor)
+        assert await inside.get("default", b"k", r=1) == ()
+        await inside.put("default", b"k", b"v")
+        assert await inside.get("default", b"k", r=1) == (b"v",)
+        await inside.delete("default", b"k")
+        assert await inside.get("default", b"k") == ()
+        with pytest.raises(LocalRequestFailed, match="none"):
+            await inside.put("none", b"k", b"v")
+        site.clients.drain()
+        with pytest.raises(LocalRequestFailed, match="stopping"):
+            await inside.get("default", b"k")
 
 
 def test_a_users_own_key_that_looks_like_a_part_is_no_card(store: Memory) -> None:

@@ -11,7 +11,7 @@ from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import get
-from tests.unit.runtime.builders import run, turns
+from tests.unit.runtime.builders import turns
 
 KEYS = [encode_key("default", b"%d" % number) for number in range(6)]
 EVERYTHING: list[Event] = [
@@ -43,23 +43,17 @@ def unexpected(error: BaseException) -> None:
     raise AssertionError(error)
 
 
-def test_operations_on_cached_records_are_not_deferred() -> None:
-    async def test() -> None:
-        assert Bench().without_cold(EVERYTHING, KEYS) is EVERYTHING
-
-    run(test)
+async def test_operations_on_cached_records_are_not_deferred() -> None:
+    assert Bench().without_cold(EVERYTHING, KEYS) is EVERYTHING
 
 
-def test_operations_on_cold_records_are_submitted_after_the_read() -> None:
-    async def test() -> None:
-        bench = Bench(cold=5)
-        now = bench.without_cold(EVERYTHING, KEYS)
-        assert (ids(now), now[-1]) == ([6], PeerUp(2))
-        assert (bench.readers.waiting, bench.heard) == (5, [])
-        while not bench.heard:
-            await turns()
-        assert ids(bench.heard) == [1, 2, 3, 4, 5]
-        assert bench.readers.waiting == 0
-        bench.readers.close()
-
-    run(test)
+async def test_operations_on_cold_records_are_submitted_after_the_read() -> None:
+    bench = Bench(cold=5)
+    now = bench.without_cold(EVERYTHING, KEYS)
+    assert (ids(now), now[-1]) == ([6], PeerUp(2))
+    assert (bench.readers.waiting, bench.heard) == (5, [])
+    while not bench.heard:
+        await turns()
+    assert ids(bench.heard) == [1, 2, 3, 4, 5]
+    assert bench.readers.waiting == 0
+    bench.readers.close()

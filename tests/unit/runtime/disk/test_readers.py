@@ -14,7 +14,6 @@ from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.readers import DiskReaders
 from kvnode.storage.port import OnRead
 from tests.support.fakes.memory_engine import MemoryEngine
-from tests.unit.runtime.builders import run
 
 
 class SlowEngine(MemoryEngine):
@@ -36,71 +35,59 @@ class SlowEngine(MemoryEngine):
 KEYS = [bytes([number]) for number in range(10)]
 
 
-def test_reads_are_spread_over_threads_and_the_callback_runs_after_all() -> None:
-    async def test() -> None:
-        engine, received = SlowEngine(), threading.Event()
-        readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
-        loop_thread = threading.current_thread()
-        on_loop: list[bool] = []
+async def test_reads_are_spread_over_threads_and_the_callback_runs_after_all() -> None:
+    engine, received = SlowEngine(), threading.Event()
+    readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
+    loop_thread = threading.current_thread()
+    on_loop: list[bool] = []
 
-        def then() -> None:
-            on_loop.append(threading.current_thread() is loop_thread)
-            received.set()
+    def then() -> None:
+        on_loop.append(threading.current_thread() is loop_thread)
+        received.set()
 
-        readers.warm(KEYS, then)
-        assert (readers.waiting, readers.read) == (10, 0)
-        assert not received.is_set()
-        engine.may_read.set()
-        while not received.is_set():
-            await turn()
-        assert on_loop == [True]
-        assert (readers.waiting, readers.read) == (0, 10)
-        assert sorted(key for part in engine.asked for key in part) == KEYS
-        assert len(engine.asked) == COLD_READERS
-        readers.close()
-
-    run(test)
+    readers.warm(KEYS, then)
+    assert (readers.waiting, readers.read) == (10, 0)
+    assert not received.is_set()
+    engine.may_read.set()
+    while not received.is_set():
+        await turn()
+    assert on_loop == [True]
+    assert (readers.waiting, readers.read) == (0, 10)
+    assert sorted(key for part in engine.asked for key in part) == KEYS
+    assert len(engine.asked) == COLD_READERS
+    readers.close()
 
 
-def test_one_key_needs_one_thread() -> None:
-    async def test() -> None:
-        engine = SlowEngine()
-        engine.may_read.set()
-        readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
-        readers.warm(KEYS[:1], lambda: None)
-        readers.close()
-        assert engine.asked == [KEYS[:1]]
-
-    run(test)
+async def test_one_key_needs_one_thread() -> None:
+    engine = SlowEngine()
+    engine.may_read.set()
+    readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
+    readers.warm(KEYS[:1], lambda: None)
+    readers.close()
+    assert engine.asked == [KEYS[:1]]
 
 
-def test_after_closing_no_thread_is_left_to_touch_the_store() -> None:
-    async def test() -> None:
-        engine = SlowEngine()
-        readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
-        for _ in range(3):
-            readers.warm(KEYS, lambda: None)
-        assert [one for one in threading.enumerate() if one.name.startswith("reader")]
-        engine.may_read.set()
-        readers.close()
-        assert not [one for one in threading.enumerate() if one.name.startswith("reader")]
-
-    run(test)
+async def test_after_closing_no_thread_is_left_to_touch_the_store() -> None:
+    engine = SlowEngine()
+    readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
+    for _ in range(3):
+        readers.warm(KEYS, lambda: None)
+    assert [one for one in threading.enumerate() if one.name.startswith("reader")]
+    engine.may_read.set()
+    readers.close()
+    assert not [one for one in threading.enumerate() if one.name.startswith("reader")]
 
 
-def test_unexpected_exception_in_a_reader_is_reported() -> None:
-    async def test() -> None:
-        engine, crashes = SlowEngine(), list[BaseException]()
-        engine.error = ZeroDivisionError()
-        engine.may_read.set()
-        readers = DiskReaders(engine, LoopClock(), on_crash=crashes.append)
-        readers.warm(KEYS[:1], unexpected)
-        while not crashes:
-            await turn()
-        assert crashes == [engine.error]
-        readers.close()
-
-    run(test)
+async def test_unexpected_exception_in_a_reader_is_reported() -> None:
+    engine, crashes = SlowEngine(), list[BaseException]()
+    engine.error = ZeroDivisionError()
+    engine.may_read.set()
+    readers = DiskReaders(engine, LoopClock(), on_crash=crashes.append)
+    readers.warm(KEYS[:1], unexpected)
+    while not crashes:
+        await turn()
+    assert crashes == [engine.error]
+    readers.close()
 
 
 def unexpected(*reported: object) -> None:

@@ -20,7 +20,7 @@ from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, has_large
 from kvnode.storage.port import StorageFenced
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, NOW, WALL_MS, put, record, replica_write, version
-from tests.unit.runtime.builders import node, run, turns
+from tests.unit.runtime.builders import node, turns
 
 LARGE = b"v" * STAGED_FROM
 SESSION = SessionId(1)
@@ -108,36 +108,30 @@ def test_malformed_large_record_does_not_crash_staging() -> None:
         assert all(len(end) >= STAGED_FROM for _, _, end in ends)
 
 
-def test_a_pass_of_the_loop_writes_one_chunk_however_many_values_wait() -> None:
-    async def test() -> None:
-        engine, done = MemoryEngine(), []
-        staging = Staging(engine, LoopClock(), on_crash=unexpected)
-        for name in (b"a", b"b"):
-            key = encode_key("default", name)
-            staging.begin([(Family.RECORDS, key, LARGE)], lambda key=key: done.append(key))  # type: ignore[misc]
-        counts = []
-        while len(done) < 2:
-            counts.append(len(engine.staged))
-            await turns(1)
-        assert {after - before for before, after in pairwise(counts)} == {0, 1}
-        assert [key for _, key, _ in engine.staged] == [done[0], done[0], done[1], done[1]]
-
-    run(test)
+async def test_a_pass_of_the_loop_writes_one_chunk_however_many_values_wait() -> None:
+    engine, done = MemoryEngine(), []
+    staging = Staging(engine, LoopClock(), on_crash=unexpected)
+    for name in (b"a", b"b"):
+        key = encode_key("default", name)
+        staging.begin([(Family.RECORDS, key, LARGE)], lambda key=key: done.append(key))  # type: ignore[misc]
+    counts = []
+    while len(done) < 2:
+        counts.append(len(engine.staged))
+        await turns(1)
+    assert {after - before for before, after in pairwise(counts)} == {0, 1}
+    assert [key for _, key, _ in engine.staged] == [done[0], done[0], done[1], done[1]]
 
 
-def test_storage_error_during_staging_stops_the_node() -> None:
+async def test_storage_error_during_staging_stops_the_node() -> None:
     class Failing(MemoryEngine):
         def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
             raise StorageFenced("a test")
 
-    async def test() -> None:
-        crashes: list[BaseException] = []
-        staging = Staging(Failing(), LoopClock(), on_crash=crashes.append)
-        staging.begin([(Family.RECORDS, KEY, LARGE)], lambda: None)
-        await turns()
-        assert [type(crash) for crash in crashes] == [StorageFenced]
-
-    run(test)
+    crashes: list[BaseException] = []
+    staging = Staging(Failing(), LoopClock(), on_crash=crashes.append)
+    staging.begin([(Family.RECORDS, KEY, LARGE)], lambda: None)
+    await turns()
+    assert [type(crash) for crash in crashes] == [StorageFenced]
 
 
 def _plan(events: Sequence[Event]) -> PrefetchKeys:
@@ -146,59 +140,46 @@ def _plan(events: Sequence[Event]) -> PrefetchKeys:
 
 
 @pytest.mark.parametrize("is_cold", [False, True])
-def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bool) -> None:
-    async def test() -> None:
-        engine, received = MemoryEngine(), list[Event]()
-        engine.faults.cold |= {KEY} if is_cold else set()
-        cold_reads = ColdReads(
-            engine, _plan, LoopClock(), submit=received.extend, on_crash=unexpected
-        )
-        small = put("small", key=encode_key("default", b"other"))
-        event = ClientOps(SESSION, (), [put(value=LARGE), small])
-        now = cold_reads.without_cold([event, PeerUp(2)], _plan([event]).records)
-        assert now == [ClientOps(SESSION, (), (small,)), PeerUp(2)]
-        assert cold_reads.readers.waiting == 1
-        while not received:
-            await turns()
-        assert received == [ClientOps(SESSION, (), (put(value=LARGE),))]
-        assert (len(engine.staged), cold_reads.readers.waiting) == (2, 0)
-        cold_reads.readers.close()
-
-    run(test)
-
-
-def test_large_hinted_write_is_submitted_after_staging() -> None:
-    async def test() -> None:
-        engine, received = MemoryEngine(), list[Event]()
-        needs = PrefetchKeys([], [hint_key(3, KEY)], [])
-        cold_reads = ColdReads(
-            engine, lambda _: needs, LoopClock(), submit=received.extend, on_crash=unexpected
-        )
-        event = PeerRequests(1, writes=[sent()._replace(fallback_for=3)])
-        assert cold_reads.without_cold([event], []) == []
-        assert cold_reads.readers.waiting == 1
-        while not received:
-            await turns()
-        assert received == [event]
-        assert {(family, key) for family, key, _ in engine.staged} == {
-            (Family.HINTS, hint_key(3, KEY))
-        }
-        assert cold_reads.readers.waiting == 0
-        cold_reads.readers.close()
-
-    run(test)
-
-
-def test_large_value_that_is_not_stored_here_is_not_staged() -> None:
-    async def test() -> None:
-        engine = MemoryEngine()
-        plan = PrefetchKeys([], [], [])
-        cold_reads = ColdReads(
-            engine, lambda _: plan, LoopClock(), submit=unexpected, on_crash=unexpected
-        )  # type: ignore[arg-type]
-        event = ClientOps(SESSION, (), [put(value=LARGE)])
-        assert cold_reads.without_cold([event], []) == [event]
+async def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bool) -> None:
+    engine, received = MemoryEngine(), list[Event]()
+    engine.faults.cold |= {KEY} if is_cold else set()
+    cold_reads = ColdReads(engine, _plan, LoopClock(), submit=received.extend, on_crash=unexpected)
+    small = put("small", key=encode_key("default", b"other"))
+    event = ClientOps(SESSION, (), [put(value=LARGE), small])
+    now = cold_reads.without_cold([event, PeerUp(2)], _plan([event]).records)
+    assert now == [ClientOps(SESSION, (), (small,)), PeerUp(2)]
+    assert cold_reads.readers.waiting == 1
+    while not received:
         await turns()
-        assert engine.staged == []
+    assert received == [ClientOps(SESSION, (), (put(value=LARGE),))]
+    assert (len(engine.staged), cold_reads.readers.waiting) == (2, 0)
+    cold_reads.readers.close()
 
-    run(test)
+
+async def test_large_hinted_write_is_submitted_after_staging() -> None:
+    engine, received = MemoryEngine(), list[Event]()
+    needs = PrefetchKeys([], [hint_key(3, KEY)], [])
+    cold_reads = ColdReads(
+        engine, lambda _: needs, LoopClock(), submit=received.extend, on_crash=unexpected
+    )
+    event = PeerRequests(1, writes=[sent()._replace(fallback_for=3)])
+    assert cold_reads.without_cold([event], []) == []
+    assert cold_reads.readers.waiting == 1
+    while not received:
+        await turns()
+    assert received == [event]
+    assert {(family, key) for family, key, _ in engine.staged} == {(Family.HINTS, hint_key(3, KEY))}
+    assert cold_reads.readers.waiting == 0
+    cold_reads.readers.close()
+
+
+async def test_large_value_that_is_not_stored_here_is_not_staged() -> None:
+    engine = MemoryEngine()
+    plan = PrefetchKeys([], [], [])
+    cold_reads = ColdReads(
+        engine, lambda _: plan, LoopClock(), submit=unexpected, on_crash=unexpected
+    )  # type: ignore[arg-type]
+    event = ClientOps(SESSION, (), [put(value=LARGE)])
+    assert cold_reads.without_cold([event], []) == [event]
+    await turns()
+    assert engine.staged == []

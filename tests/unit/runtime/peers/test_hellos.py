@@ -48,24 +48,20 @@ def test_backoff_is_cut_short_once_the_node_has_joined(
     assert peer.dials == 2
 
 
-def test_link_reconnects_after_a_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_link_reconnects_after_a_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "_HELLO_S", 0.1)
+    async with Rig() as rig:
+        mute = iter(range(4))  # the first attempts of both streams
+        greeted = rig.other.greet
 
-    async def test() -> None:
-        async with Rig() as rig:
-            mute = iter(range(4))  # the first attempts of both streams
-            greeted = rig.other.greet
+        async def greet(kind: str, stream: Stream) -> None:
+            if next(mute, None) is not None:
+                await asyncio.Event().wait()
+            await greeted(kind, stream)
 
-            async def greet(kind: str, stream: Stream) -> None:
-                if next(mute, None) is not None:
-                    await asyncio.Event().wait()
-                await greeted(kind, stream)
-
-            rig.other.greet = greet  # type: ignore[method-assign]
-            await rig.up()
-            assert next(mute, None) is None
-
-    run(test)
+        rig.other.greet = greet  # type: ignore[method-assign]
+        await rig.up()
+        assert next(mute, None) is None
 
 
 def test_rejection_is_logged_once_and_the_link_keeps_retrying(
@@ -107,108 +103,87 @@ def test_refusal_by_a_node_that_has_not_joined_yet_is_only_a_warning(caplog):
 
 
 @pytest.mark.parametrize("votes", [True, False])
-def test_next_hello_carries_the_topology_to_an_outdated_peer_that_supports_changes(
+async def test_next_hello_carries_the_topology_to_an_outdated_peer_that_supports_changes(
     votes: bool,
 ) -> None:
-    async def test() -> None:
-        async with Rig() as rig:
-            rig.other.header = rig.other.header._replace(epoch=0)
-            rig.other.hello = peer_pb2.Hello(refused=True, reason="n1 is not a member", votes=votes)
-            for _ in range(4):
-                await rig.other.dialled.get()
-            hellos = [rig.other.greeted.get_nowait() for _ in range(4)]
-            reported = [each.HasField("topology") for each in hellos]
-            assert (reported[0], any(reported)) == (False, votes)
-
-    run(test)
+    async with Rig() as rig:
+        rig.other.header = rig.other.header._replace(epoch=0)
+        rig.other.hello = peer_pb2.Hello(refused=True, reason="n1 is not a member", votes=votes)
+        for _ in range(4):
+            await rig.other.dialled.get()
+        hellos = [rig.other.greeted.get_nowait() for _ in range(4)]
+        reported = [each.HasField("topology") for each in hellos]
+        assert (reported[0], any(reported)) == (False, votes)
 
 
-def test_permanent_rejection_stops_the_node_with_its_reason() -> None:
-    async def test() -> None:
-        async with Rig() as rig:
-            no = peer_pb2.Hello(node="n2", refused=True, final=True, reason="n1 lives elsewhere")
-            rig.identity.pump = rig.driven.pump
-            rig.other.hello = no
-            with pytest.raises(ServeError, match="n1 lives elsewhere"):
-                await rig.driven.pump.failed
-
-    run(test)
+async def test_permanent_rejection_stops_the_node_with_its_reason() -> None:
+    async with Rig() as rig:
+        no = peer_pb2.Hello(node="n2", refused=True, final=True, reason="n1 lives elsewhere")
+        rig.identity.pump = rig.driven.pump
+        rig.other.hello = no
+        with pytest.raises(ServeError, match="n1 lives elsewhere"):
+            await rig.driven.pump.failed
 
 
-def test_a_copy_that_answers_at_a_peers_address_is_not_linked_with() -> None:
-    async def test() -> None:
-        async with Rig(starts=False) as rig:
-            known = peer_pb2.Hello(node="n2", incarnation=9, start_number=5, place="a" * 32)
-            rig.identity.on_hello(known)
-            rig.other.hello.place = "b" * 32
-            await rig.other.server.start()
-            for _ in range(3):
-                await rig.other.dialled.get()
-            assert not rig.peer.is_up
-            assert rig.identity.known("n2") == (5, 9)
-
-    run(test)
+async def test_a_copy_that_answers_at_a_peers_address_is_not_linked_with() -> None:
+    async with Rig(starts=False) as rig:
+        known = peer_pb2.Hello(node="n2", incarnation=9, start_number=5, place="a" * 32)
+        rig.identity.on_hello(known)
+        rig.other.hello.place = "b" * 32
+        await rig.other.server.start()
+        for _ in range(3):
+            await rig.other.dialled.get()
+        assert not rig.peer.is_up
+        assert rig.identity.known("n2") == (5, 9)
 
 
-def test_another_node_at_the_address_is_not_linked_with() -> None:
-    async def test() -> None:
-        async with Rig() as rig:
-            rig.other.hello.node = "n3"
-            for _ in range(3):
-                await rig.other.dialled.get()
-            assert not rig.peer.is_up
-            assert rig.events.of(PeerUp) == []
-
-    run(test)
+async def test_another_node_at_the_address_is_not_linked_with() -> None:
+    async with Rig() as rig:
+        rig.other.hello.node = "n3"
+        for _ in range(3):
+            await rig.other.dialled.get()
+        assert not rig.peer.is_up
+        assert rig.events.of(PeerUp) == []
 
 
-def test_a_newer_topology_in_a_hello_is_followed_and_who_left_is_dialled_no_more() -> None:
-    async def test() -> None:
-        async with Rig() as rig:
-            await rig.up()
-            alone = rig.cluster.with_members([rig.cluster.members[0]])
-            frame = new_frame(rig.other.header)
-            frame.topology.CopyFrom(encode_topology(alone))
-            rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
-            await rig.other.write("Link", frame.SerializeToString())
-            await rig.events.next(PeerDown)
-            assert rig.links.peers == {}
-            rig.links.send(2, [read(1)])  # dropped, because n2 has left
-
-    run(test)
+async def test_a_newer_topology_in_a_hello_is_followed_and_who_left_is_dialled_no_more() -> None:
+    async with Rig() as rig:
+        await rig.up()
+        alone = rig.cluster.with_members([rig.cluster.members[0]])
+        frame = new_frame(rig.other.header)
+        frame.topology.CopyFrom(encode_topology(alone))
+        rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
+        await rig.other.write("Link", frame.SerializeToString())
+        await rig.events.next(PeerDown)
+        assert rig.links.peers == {}
+        rig.links.send(2, [read(1)])  # dropped, because n2 has left
 
 
-def test_a_member_with_a_new_address_is_dialled_there() -> None:
-    async def test() -> None:
-        async with Rig() as rig:
-            await rig.up()
-            first, second = rig.cluster.members
-            port = free_base(1)
-            moved = pair(port).with_members([first, pair(port).members[1]])
-            there = OtherNode(port, moved)
-            await there.server.start()
-            rig.links.follow(moved)
-            assert await there.dialled.get() in ("Link", "Bulk")
-            assert rig.peer.address != second.address
-            rig.links.stop()
-            await there.server.stop(None)
-
-    run(test)
+async def test_a_member_with_a_new_address_is_dialled_there() -> None:
+    async with Rig() as rig:
+        await rig.up()
+        first, second = rig.cluster.members
+        port = free_base(1)
+        moved = pair(port).with_members([first, pair(port).members[1]])
+        there = OtherNode(port, moved)
+        await there.server.start()
+        rig.links.follow(moved)
+        assert await there.dialled.get() in ("Link", "Bulk")
+        assert rig.peer.address != second.address
+        rig.links.stop()
+        await there.server.stop(None)
 
 
-def test_the_link_to_an_old_version_ends_when_conditional_writes_are_enabled(caplog):
-    async def test():
-        async with Rig() as rig:
-            await rig.up()
-            enabled = replace(rig.cluster, epoch=9, has_conditional_writes=True)
-            rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
-            rig.identity.install(encode_topology(enabled))
-            assert not rig.peer.is_up
-            while "peer_refused peer=n2" not in caplog.text:
-                await rig.other.dialled.get()
-            assert "which uses conditional writes" in caplog.text
-            rig.other.hello.feature_level = 3
-            await rig.events.next(PeerDown)
-            await rig.events.next(PeerUp)
-
-    run(test)
+async def test_the_link_to_an_old_version_ends_when_conditional_writes_are_enabled(caplog):
+    async with Rig() as rig:
+        await rig.up()
+        enabled = replace(rig.cluster, epoch=9, has_conditional_writes=True)
+        rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
+        rig.identity.install(encode_topology(enabled))
+        assert not rig.peer.is_up
+        while "peer_refused peer=n2" not in caplog.text:
+            await rig.other.dialled.get()
+        assert "which uses conditional writes" in caplog.text
+        rig.other.hello.feature_level = 3
+        await rig.events.next(PeerDown)
+        await rig.events.next(PeerUp)

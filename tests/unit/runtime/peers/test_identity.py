@@ -23,7 +23,7 @@ from kvproto import kv_pb2, peer_pb2
 from tests.support.fakes.memory_engine import MemoryEngine
 from tests.support.fakes.pump import FakePump
 from tests.unit.core.builders import topology
-from tests.unit.runtime.builders import node, run, turns
+from tests.unit.runtime.builders import node, turns
 from tests.unit.runtime.peers.builders import newer, start
 
 
@@ -250,19 +250,16 @@ def test_retried_write_does_not_overwrite_a_newer_incarnation() -> None:
 
 
 @pytest.mark.parametrize("fault", ["is_stalled", "is_full"])
-def test_peer_incarnation_is_stored_once_the_store_accepts_writes(fault: str) -> None:
-    async def test() -> None:
-        engine = MemoryEngine()
-        one = start(engine)
-        setattr(engine.faults, fault, True)
-        one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
-        setattr(engine.faults, fault, False)
-        before = engine.written
-        while engine.written == before:
-            await turns()
-        assert start(engine, 12).known("n2") == (9, 22)
-
-    run(test)
+async def test_peer_incarnation_is_stored_once_the_store_accepts_writes(fault: str) -> None:
+    engine = MemoryEngine()
+    one = start(engine)
+    setattr(engine.faults, fault, True)
+    one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
+    setattr(engine.faults, fault, False)
+    before = engine.written
+    while engine.written == before:
+        await turns()
+    assert start(engine, 12).known("n2") == (9, 22)
 
 
 def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFrame:

@@ -13,7 +13,7 @@ from kvnode.core.ring.topology import NodeId
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation
 from kvproto import kv_pb2, peer_pb2
-from tests.unit.runtime.builders import Site, run
+from tests.unit.runtime.builders import Site
 
 HERE = f"{'a' * 32} box:/data/n2"
 THERE = f"{'b' * 32} box:/copy"
@@ -147,16 +147,12 @@ class _Status(grpc.GenericRpcHandler):
 
 
 @pytest.mark.parametrize("is_sound", [True, False], ids=["status", "garbage"])
-def test_who_answers_probes_the_address_over_a_new_connection(is_sound: bool) -> None:
+async def test_who_answers_probes_the_address_over_a_new_connection(is_sound: bool) -> None:
     sound = kv_pb2.Status(node="n2", incarnation=22).SerializeToString()
     status = _Status(sound if is_sound else b"\xff")
-
-    async def test() -> None:
-        async with Site() as site:
-            site.server.add_generic_rpc_handlers((status,))
-            address = f"127.0.0.1:{site.port}"
-            assert await incarnations.who_answers(address, NodeId("n2")) == (22 if is_sound else 0)
-            assert await incarnations.who_answers(address, NodeId("n3")) == 0
-        assert await incarnations.who_answers(address, NodeId("n2")) == 0
-
-    run(test)
+    async with Site() as site:
+        site.server.add_generic_rpc_handlers((status,))
+        address = f"127.0.0.1:{site.port}"
+        assert await incarnations.who_answers(address, NodeId("n2")) == (22 if is_sound else 0)
+        assert await incarnations.who_answers(address, NodeId("n3")) == 0
+    assert await incarnations.who_answers(address, NodeId("n2")) == 0

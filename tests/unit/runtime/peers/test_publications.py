@@ -13,7 +13,7 @@ from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.publications import BATCH_BYTES, Publication, decode_publications
 from kvproto import peer_pb2
 from tests.support.headers import new_frame
-from tests.unit.runtime.builders import Site, run
+from tests.unit.runtime.builders import Site
 from tests.unit.runtime.peers.builders import frame, linked, next_response
 from tests.unit.runtime.peers.link_rig import Rig, write
 
@@ -39,76 +39,64 @@ async def next_batch(rig: Rig) -> list[Publication]:
 
 
 @pytest.mark.threshold("kvnode.runtime.peers.publications.BATCH_BYTES")
-def test_next_batch_waits_for_the_confirmation_and_replication_does_not():
-    async def test():
-        async with current_rig() as rig:
-            await rig.up()
-            (queue,) = rig.links.publication_queues()
-            published = [publication(number, BATCH_BYTES // 2) for number in range(3)]
-            assert all(map(queue.offer, published))
-            assert await next_batch(rig) == published[:2]
-            rig.links.send(2, [write(1, size=100_000)])
-            kind, sent = await rig.other.next_request()
-            assert (kind, sent.writes.id, len(sent.publications)) == ("Bulk", [1], 0)
-            confirmation = new_frame(rig.other.header)
-            confirmation.publications_delivered = True
-            await rig.other.write("Bulk", confirmation.SerializeToString())
-            assert await next_batch(rig) == published[2:]
-
-    run(test)
+async def test_next_batch_waits_for_the_confirmation_and_replication_does_not():
+    async with current_rig() as rig:
+        await rig.up()
+        (queue,) = rig.links.publication_queues()
+        published = [publication(number, BATCH_BYTES // 2) for number in range(3)]
+        assert all(map(queue.offer, published))
+        assert await next_batch(rig) == published[:2]
+        rig.links.send(2, [write(1, size=100_000)])
+        kind, sent = await rig.other.next_request()
+        assert (kind, sent.writes.id, len(sent.publications)) == ("Bulk", [1], 0)
+        confirmation = new_frame(rig.other.header)
+        confirmation.publications_delivered = True
+        await rig.other.write("Bulk", confirmation.SerializeToString())
+        assert await next_batch(rig) == published[2:]
 
 
-def test_lost_stream_drops_its_publications_and_the_next_one_carries_new_ones():
-    async def test():
-        async with current_rig() as rig:
-            await rig.up()
-            queue = rig.peer.publications
-            queue.offer(publication(1))
-            assert await next_batch(rig) == [publication(1)]
-            queue.offer(publication(2))
-            rig.other.lose("Bulk")
-            await rig.events.next(PeerDown)
-            await rig.up()
-            queue.offer(publication(3))
-            assert await next_batch(rig) == [publication(3)]
-
-    run(test)
+async def test_lost_stream_drops_its_publications_and_the_next_one_carries_new_ones():
+    async with current_rig() as rig:
+        await rig.up()
+        queue = rig.peer.publications
+        queue.offer(publication(1))
+        assert await next_batch(rig) == [publication(1)]
+        queue.offer(publication(2))
+        rig.other.lose("Bulk")
+        await rig.events.next(PeerDown)
+        await rig.up()
+        queue.offer(publication(3))
+        assert await next_batch(rig) == [publication(3)]
 
 
-def test_node_of_0_2_0_gets_no_publications():
-    async def test():
-        rig = Rig(**PATIENT)
-        rig.other.hello.counts = True
-        async with rig:
-            rig.peer.publications.offer(publication(1))  # queued before a downgrade
-            await rig.up()
-            assert rig.links.publication_queues() == []
-            rig.links.send(2, [write(1, size=100_000)])
-            while not (sent := (await rig.other.heard.get())[1]).writes.id:
-                assert not sent.publications
+async def test_node_of_0_2_0_gets_no_publications():
+    rig = Rig(**PATIENT)
+    rig.other.hello.counts = True
+    async with rig:
+        rig.peer.publications.offer(publication(1))  # queued before a downgrade
+        await rig.up()
+        assert rig.links.publication_queues() == []
+        rig.links.send(2, [write(1, size=100_000)])
+        while not (sent := (await rig.other.heard.get())[1]).writes.id:
             assert not sent.publications
+        assert not sent.publications
 
-    run(test)
 
-
-def test_batch_is_confirmed_once_delivered_and_an_early_one_ends_the_stream():
-    async def test():
-        async with Site() as site:
-            arrived = asyncio.Queue()
-            site.peers._on_publications = lambda *arguments: arrived.put_nowait(arguments)
-            talk, batch = await linked(site, "Bulk"), frame()
-            batch.publications.add(keyspace="k", channel=b"c", message=b"m")
-            await talk.send(batch)
-            publications, confirm = await arrived.get()
-            assert publications == [Publication("k", b"c", b"m", is_sharded=False)]
-            confirm()
-            assert (await next_response(talk)).publications_delivered
-            await talk.send(batch)
-            await arrived.get()
-            await talk.send(batch)
-            assert (await talk.end())[0] == grpc.StatusCode.INVALID_ARGUMENT
-
-    run(test)
+async def test_batch_is_confirmed_once_delivered_and_an_early_one_ends_the_stream():
+    async with Site() as site:
+        arrived = asyncio.Queue()
+        site.peers._on_publications = lambda *arguments: arrived.put_nowait(arguments)
+        talk, batch = await linked(site, "Bulk"), frame()
+        batch.publications.add(keyspace="k", channel=b"c", message=b"m")
+        await talk.send(batch)
+        publications, confirm = await arrived.get()
+        assert publications == [Publication("k", b"c", b"m", is_sharded=False)]
+        confirm()
+        assert (await next_response(talk)).publications_delivered
+        await talk.send(batch)
+        await arrived.get()
+        await talk.send(batch)
+        assert (await talk.end())[0] == grpc.StatusCode.INVALID_ARGUMENT
 
 
 def test_frame_may_hold_a_full_batch_of_empty_messages_and_no_more():

@@ -7,7 +7,7 @@ import asyncio
 from kvnode.core.messages import Instant
 from kvnode.runtime.clock import LoopClock, now_us
 from kvnode.runtime.turns.scheduler import Scheduler
-from tests.unit.runtime.builders import run, turns
+from tests.unit.runtime.builders import turns
 
 HOUR_US = 3_600_000_000
 
@@ -38,63 +38,48 @@ async def after_a_turn(gap_us):
     return recorder
 
 
-def test_wake_ups_before_a_turn_share_that_turn():
-    async def test():
-        recorder = await after_a_turn(0)
-        for _ in range(3):
-            recorder.scheduler.wake()
-        assert len(recorder.at) == 1
-        await turns()
-        assert len(recorder.at) == 2
-
-    run(test)
-
-
-def test_turn_waits_for_the_gap_after_the_previous_turn():
-    async def test():
-        recorder = await after_a_turn(50_000)
+async def test_wake_ups_before_a_turn_share_that_turn():
+    recorder = await after_a_turn(0)
+    for _ in range(3):
         recorder.scheduler.wake()
-        await recorder.next()
-        assert recorder.at[1] - recorder.at[0] >= 48_000
-
-    run(test)
-
-
-def test_wake_without_gap_replaces_a_turn_that_is_waiting_for_the_gap():
-    async def test():
-        recorder = await after_a_turn(HOUR_US)
-        recorder.scheduler.wake()
-        await turns()
-        assert len(recorder.at) == 1
-        recorder.scheduler.wake_without_gap()
-        recorder.scheduler.wake_without_gap()
-        await turns()
-        assert (len(recorder.at), recorder.scheduler.is_scheduled) == (2, False)
-
-    run(test)
+    assert len(recorder.at) == 1
+    await turns()
+    assert len(recorder.at) == 2
 
 
-def test_timer_moves_forward_when_the_core_needs_an_earlier_turn():
-    async def test():
-        recorder = Recorder()
-        for after_us in (HOUR_US, 2_000):
-            recorder.due = due = Instant(now_us() + after_us)
-            recorder.scheduler.rearm()
-        await recorder.next()
-        assert recorder.at[0] >= due
-
-    run(test)
+async def test_turn_waits_for_the_gap_after_the_previous_turn():
+    recorder = await after_a_turn(50_000)
+    recorder.scheduler.wake()
+    await recorder.next()
+    assert recorder.at[1] - recorder.at[0] >= 48_000
 
 
-def test_timer_starts_no_turn_if_it_is_no_longer_needed_or_was_disarmed():
-    async def test():
-        unneeded, disarmed = Recorder(), Recorder()
-        for each in (unneeded, disarmed):
-            each.due = now_us()
-            each.scheduler.rearm()
-        unneeded.due = None
-        disarmed.scheduler.disarm()
-        await turns()
-        assert unneeded.at == disarmed.at == []
+async def test_wake_without_gap_replaces_a_turn_that_is_waiting_for_the_gap():
+    recorder = await after_a_turn(HOUR_US)
+    recorder.scheduler.wake()
+    await turns()
+    assert len(recorder.at) == 1
+    recorder.scheduler.wake_without_gap()
+    recorder.scheduler.wake_without_gap()
+    await turns()
+    assert (len(recorder.at), recorder.scheduler.is_scheduled) == (2, False)
 
-    run(test)
+
+async def test_timer_moves_forward_when_the_core_needs_an_earlier_turn():
+    recorder = Recorder()
+    for after_us in (HOUR_US, 2_000):
+        recorder.due = due = Instant(now_us() + after_us)
+        recorder.scheduler.rearm()
+    await recorder.next()
+    assert recorder.at[0] >= due
+
+
+async def test_timer_starts_no_turn_if_it_is_no_longer_needed_or_was_disarmed():
+    unneeded, disarmed = Recorder(), Recorder()
+    for each in (unneeded, disarmed):
+        each.due = now_us()
+        each.scheduler.rearm()
+    unneeded.due = None
+    disarmed.scheduler.disarm()
+    await turns()
+    assert unneeded.at == disarmed.at == []
