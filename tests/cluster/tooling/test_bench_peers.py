@@ -15,7 +15,7 @@ from bench.target import Wanted, starter
 from kvnode.bench import workers
 from kvnode.bench.workers import Generator
 from tests.support.scale import is_soak
-from tests.tooling.bench.builders import a_job
+from tests.unit.bench.builders import a_job
 
 pytestmark = pytest.mark.slow
 

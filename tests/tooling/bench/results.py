@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from bench.failover import Loss, Plan
 from kvnode.bench.results import Window
-from tests.tooling.bench.builders import some_figures
+from tests.unit.bench.builders import some_figures
 
 PLAN = Plan(rate=100.0, seconds=30.0, kill_after_s=0.01, in_flight=64, keys=50, seed=1)
 

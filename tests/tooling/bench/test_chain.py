@@ -11,7 +11,7 @@ from bench.peers import chain, hop
 from bench.target import Wanted, starter
 from kvnode.bench import workers
 from kvnode.bench.workers import Generator
-from tests.tooling.bench.builders import a_job
+from tests.unit.bench.builders import a_job
 
 
 def test_messages_are_delivered_whole_however_the_bytes_are_split() -> None:

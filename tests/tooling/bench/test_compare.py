@@ -12,7 +12,7 @@ from bench.compare import FIGURES, Row, Side
 from bench.target import BenchError
 from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
-from tests.tooling.bench.builders import some_figures
+from tests.unit.bench.builders import some_figures
 
 
 class NotedLoad:

@@ -13,7 +13,7 @@ from bench.driver import CLIENT, Result, Settings, Side
 from bench.target import Target
 from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
-from tests.tooling.bench.builders import some_figures
+from tests.unit.bench.builders import some_figures
 
 SETTINGS = Settings(
     workloads=("put", "get"),

@@ -14,8 +14,8 @@ from bench import failover
 from bench.target import BenchError, Target
 from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
-from tests.tooling.bench.builders import some_figures
 from tests.tooling.bench.results import PLAN, a_loss
+from tests.unit.bench.builders import some_figures
 
 pytestmark = pytest.mark.slow
 

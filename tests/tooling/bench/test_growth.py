@@ -15,7 +15,7 @@ from bench.growth import Idle
 from bench.target import Target
 from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
-from tests.tooling.bench.builders import a_job, a_result, some_figures
+from tests.unit.bench.builders import a_job, a_result, some_figures
 
 SETTINGS = Settings(
     workloads=("put",),

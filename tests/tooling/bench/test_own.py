@@ -16,7 +16,7 @@ from bench.peers import own_etcd
 from bench.peers.own_etcd import EtcdBenchmark
 from bench.peers.own_redis import RedisBenchmark
 from bench.target import BenchError, Target
-from tests.tooling.bench.builders import a_job
+from tests.unit.bench.builders import a_job
 
 pytestmark = pytest.mark.slow
 

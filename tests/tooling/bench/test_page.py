@@ -16,8 +16,8 @@ from bench.__main__ import main
 from bench.growth import Idle
 from bench.target import BenchError
 from kvnode.bench import summary
-from tests.tooling.bench.builders import a_job, a_result
 from tests.tooling.bench.results import MACHINE, a_loss
+from tests.unit.bench.builders import a_job, a_result
 
 
 def results(*workloads: str, **faults: int) -> Mapping[str, Any]:

@@ -9,7 +9,7 @@ import pytest
 from bench import report
 from bench.driver import CLIENT
 from bench.profiler import Line
-from tests.tooling.bench.builders import a_job, a_result
+from tests.unit.bench.builders import a_job, a_result
 
 
 def test_rows_are_medians_over_rounds_in_the_order_of_the_first_round() -> None:

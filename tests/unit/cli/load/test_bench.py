@@ -20,7 +20,7 @@ from kvnode.cli.errors import UsageError
 from kvnode.cli.load import bench
 from kvnode.cli.load.bench import document, planned, show
 from kvnode.cli.main import main
-from tests.tooling.bench.builders import a_job, some_figures
+from tests.unit.bench.builders import a_job, some_figures
 
 
 def arguments(*flags: str) -> Arguments:

@@ -12,12 +12,12 @@ import pytest
 from kvnode.bench import worker, workers
 from kvnode.bench.results import RunResults
 from kvnode.bench.workers import Generator, WorkerDied
-from tests.tooling.bench.builders import a_job
-from tests.tooling.bench.memory import Memory
+from tests.unit.bench.builders import a_job
+from tests.unit.bench.memory import Memory
 
 pytestmark = pytest.mark.slow
 
-IN_MEMORY = "tests.tooling.bench.memory:connect"
+IN_MEMORY = "tests.unit.bench.memory:connect"
 
 
 def generator(where: str = "here", processes: int = 1) -> Generator:

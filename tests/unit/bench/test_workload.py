@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.bench import keys, workload
 from kvnode.bench.workload import SCAN_MAX, WORKLOADS, Job, Step, Work, populations
-from tests.tooling.bench.builders import a_job
+from tests.unit.bench.builders import a_job
 
 STEPS = 4000
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.bench import summary
 from kvnode.bench.results import RunResults, Window
-from tests.tooling.bench.builders import a_job, some_figures
+from tests.unit.bench.builders import a_job, some_figures
 
 MS = 1_000_000
 

@@ -10,8 +10,8 @@ import pytest
 import kvclient
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.loops import LATE_MAX_S, NOT_SENT, Run
-from tests.tooling.bench.builders import a_job
-from tests.tooling.bench.memory import ANSWER_NS, Slow
+from tests.unit.bench.builders import a_job
+from tests.unit.bench.memory import ANSWER_NS, Slow
 
 
 def run_over(store: Slow, **changes: Any) -> Run:
