@@ -270,6 +270,19 @@ def docstring_faults(tree: ast.Module, root: Path) -> list[Fault]:
     ]
 
 
+def imports_of_tests(tree: ast.Module) -> list[Fault]:
+    """Return the imports from a test file or a conftest.py, which only pytest should load."""
+    faults = []
+    for node in nodes_of(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            for alias in node.names:
+                parts = f"{getattr(node, 'module', '')}.{alias.name}".split(".")
+                if any(part == "conftest" or part.startswith("test_") for part in parts):
+                    advice = "move it to tests/support, or to a helper module beside the tests"
+                    faults.append(Fault(node.lineno, f"imports {alias.name} from a test: {advice}"))
+    return faults
+
+
 def setting_faults(setting: Field[Any]) -> list[str]:
     """Return the faults in the unit, range and description of a settings field."""
     missing = [key for key in ("unit", "low", "high", "doc") if key not in setting.metadata]

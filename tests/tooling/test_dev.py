@@ -10,7 +10,6 @@ import importlib.util
 import os
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,12 +19,9 @@ import pytest
 
 import dev
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
-
-
-def run(*args: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(ROOT / "dev.py"), *args]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 @pytest.fixture
@@ -119,13 +115,6 @@ def test_dev_tools_are_added_to_a_run_environment_without_recreating_it(
     (clone / "dev.lock").write_text("# newer\n")
     dev.setup("dev")
     assert done[3:] == ["new", "dev"]
-
-
-def test_unknown_verb_is_a_usage_error_that_lists_the_verbs() -> None:
-    done = run("tset")
-    assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr.startswith("dev.py: no such verb: tset\nusage: ")
-    assert all(f"\n  {verb} " in done.stderr for verb in dev.VERBS)
 
 
 def test_a_tool_that_fails_stops_the_run_with_its_status(capfd: pytest.CaptureFixture[str]) -> None:

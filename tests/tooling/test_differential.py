@@ -12,6 +12,8 @@ from tests.differential.concurrent.rounds import Form, Rounds
 from tests.differential.differences import DIFFERENCES
 from tests.differential.generator import TEMPLATES, data_commands
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).resolve().parents[2] / "docs/reference/redis.md"
 
 

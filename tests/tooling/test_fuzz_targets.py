@@ -9,6 +9,8 @@ import pytest
 
 from tests.soak.fuzz import TARGETS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", TARGETS)
 def test_a_fuzzing_harness_accepts_its_seeds_and_mutations_of_them(name):

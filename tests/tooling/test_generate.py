@@ -8,6 +8,8 @@ from types import ModuleType
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = Path(__file__).resolve().parents[2] / "proto" / "generate.py"
 PROTO = 'syntax = "proto3";\npackage probe;\nmessage %s { bytes key = 1; }\n'
 
@@ -30,7 +32,6 @@ def source(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.slow
 def test_newly_generated_code_is_current(generate: ModuleType, source: Path) -> None:
     names = ["probe_pb2.py", "probe_pb2.pyi", "probe_pb2_grpc.py", "probe_pb2_grpc.pyi"]
     assert generate.stale(source) == names
@@ -38,7 +39,6 @@ def test_newly_generated_code_is_current(generate: ModuleType, source: Path) -> 
     assert generate.stale(source) == []
 
 
-@pytest.mark.slow
 def test_a_changed_proto_or_an_edited_result_is_stale(generate: ModuleType, source: Path) -> None:
     generate.renew(source)
     (source / "kvproto" / "probe.proto").write_text(PROTO % "Renamed")

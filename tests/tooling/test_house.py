@@ -18,6 +18,8 @@ import pytest
 from kvnode.core.settings import Limits
 from tests.support import house
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 CODE = ("kvnode", "client/kvclient")
 
@@ -206,6 +208,27 @@ def test_except_that_handles_its_exception_is_accepted() -> None:
 
 def test_no_except_is_bare_or_silent() -> None:
     assert told(house.silent_excepts, modules(*CODE, "tests", "bench")) == []
+
+
+# --- imports between tests ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        "from tests.unit.test_a import helper",
+        "from tests.unit import builders, test_a",
+        "from tests.unit.conftest import helper",
+        "from . import test_a",
+        "def f(): import tests.unit.test_a as a",
+    ],
+)
+def test_import_from_a_test_file_is_flagged(bad: str) -> None:
+    assert len(house.imports_of_tests(snippet(bad))) == 1
+
+
+def test_no_module_imports_from_a_test_file() -> None:
+    assert told(house.imports_of_tests, modules("tests", "bench", "docs")) == []
 
 
 # --- settings -------------------------------------------------------------------------------------

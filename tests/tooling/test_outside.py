@@ -6,6 +6,8 @@ import pytest
 
 from tests.outside.suites import PASSED, SUITES, UNEXPLAINED, Outcome, deviations
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", SUITES)
 def test_every_recorded_test_passes_or_has_a_reason(name):

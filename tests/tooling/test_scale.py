@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.scale import SHARE, VARIABLE, lasting, scaled, soak_bound
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("setting", "times"), [(None, 2), ("", 2), ("0", 2), ("1", 9)])
 def test_full_size_is_used_only_when_the_soak_variable_is_set(

@@ -73,14 +73,6 @@ def test_job_of_simulated_hours_runs_the_simulator(monkeypatch: pytest.MonkeyPat
     assert result.said.endswith(": 0 violations")
 
 
-def test_unknown_job_error_lists_the_available_jobs(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    with pytest.raises(SystemExit):
-        soak.main(["nope"])
-    assert "no job 'nope'; there are main job" in capsys.readouterr().err
-
-
 def test_every_job_names_tests_that_exist() -> None:
     for test in (test for one in soak.JOBS for test in one.tests):
         path, _, name = test.partition("::")

@@ -12,6 +12,8 @@ from kvclient.testing.run import Outcome, judged
 from kvclient.testing.workloads import Load
 from tests.support.workloads import trials
 
+pytestmark = pytest.mark.slow
+
 
 class Folder:
     """A stub with the only parts of a cluster that `run_trial` uses."""

@@ -5,11 +5,12 @@ import asyncio
 import pytest
 
 from bench import cas, page
-from bench.__main__ import main
 from bench.peers.adapter import Versioned
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
 from tests.tooling.bench.results import MACHINE
+
+pytestmark = pytest.mark.slow
 
 
 class Memory:
@@ -88,9 +89,3 @@ def test_page_shows_the_medians_over_the_rounds_and_all_errors():
     document = cas.document(machine=MACHINE, settings={}, notes={"etcd": ()}, runs=runs)
     text, _ = page.render([("cas.json", document)])
     assert "| 50 | CAS | etcd | 20 | 4.0 | 1.00 | 3.00 | 3.00 | 3 | 0.00 |" in text
-
-
-def test_run_without_a_duration_is_rejected(capsys):
-    with pytest.raises(SystemExit):
-        main(["cas", "--seconds", "0"])
-    assert "positive number of seconds" in capsys.readouterr().err

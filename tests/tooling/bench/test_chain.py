@@ -13,6 +13,8 @@ from kvnode.bench import workers
 from kvnode.bench.workers import Generator
 from tests.unit.bench.builders import a_job
 
+pytestmark = pytest.mark.slow
+
 
 def test_messages_are_delivered_whole_however_the_bytes_are_split() -> None:
     stream = b"\0\0\0\3one" + b"\0\0\0\0" + b"\0\0\0\3two"
@@ -24,7 +26,6 @@ def test_messages_are_delivered_whole_however_the_bytes_are_split() -> None:
         assert bodies == [b"one", b"", b"two"]
 
 
-@pytest.mark.slow
 def test_put_is_written_by_the_coordinator_and_a_replica_before_it_returns(tmp_path: Path) -> None:
     async def put(where: str) -> None:
         client = await chain.connect(where, {})
@@ -38,7 +39,6 @@ def test_put_is_written_by_the_coordinator_and_a_replica_before_it_returns(tmp_p
     assert len(written) >= 2
 
 
-@pytest.mark.slow
 def test_chain_serves_values_and_its_processes_exit_afterwards(tmp_path: Path) -> None:
     with starter("chain")(Wanted(parent=tmp_path)) as target:
         assert list(target.pids) == ["replica1", "replica2", "coordinator"]

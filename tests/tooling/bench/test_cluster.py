@@ -12,6 +12,8 @@ from kvnode.cli.cluster import local
 from kvnode.core.ring.topology import Durability
 from tests.support.fakes.admin_service import FAKE
 
+pytestmark = pytest.mark.slow
+
 
 def test_cluster_is_configured_with_the_requested_durability() -> None:
     made = cluster.configured(3, 7900, Durability.PERIODIC)

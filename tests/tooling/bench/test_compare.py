@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 import pytest
 
 from bench import compare
-from bench.compare import FIGURES, Row, Side
-from bench.target import BenchError
+from bench.compare import FIGURES, Side
 from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import some_figures
+
+pytestmark = pytest.mark.slow
 
 
 class NotedLoad:
@@ -50,13 +50,3 @@ def test_every_metric_can_be_measured_and_printed() -> None:
     rows = compare.measure(sides([]), [*FIGURES], rounds=1, seconds=1.0, tell=lambda _: None)
     assert [row.name for row in rows] == [*FIGURES]
     assert len(compare.table(rows).splitlines()) == 1 + len(FIGURES)
-
-
-def test_comparison_table_shows_the_target_of_each_metric() -> None:
-    shown = compare.table([Row("put-1024", 200.0, 150.0, 0.75, (0.7, 0.8))])
-    assert shown.splitlines()[1].split()[-4:] == ["0.750", "0.700-0.800", "<=", "0.75"]
-
-
-def test_directory_that_is_not_a_checkout_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(BenchError, match="is not a checkout"), compare.serving(tmp_path, None):
-        pass

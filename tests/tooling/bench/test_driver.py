@@ -15,6 +15,8 @@ from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import some_figures
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = Settings(
     workloads=("put", "get"),
     draw=None,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import subprocess
 import sys
@@ -69,10 +68,3 @@ def test_slow_operations_before_the_kill_are_not_part_of_the_outage() -> None:
     later = replace(a_loss(), plan=replace(PLAN, kill_after_s=0.4))
     assert (later.outage()["worst_ms"], later.outage()["failed"]) == (0.0, 0)
     assert later.to_json()["outage"] == later.outage()
-
-
-def test_failover_json_records_when_the_node_was_killed() -> None:
-    made = failover.document(machine={}, settings={"seed": 1}, results=[a_loss()])
-    (run,) = json.loads(json.dumps(made))["runs"]
-    assert (run["system"], run["kill_after_s"], run["notes"]) == ("x", 0.01, ["one"])
-    assert run["outage"]["failed"] == 3

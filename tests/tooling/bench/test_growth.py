@@ -17,6 +17,8 @@ from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import a_job, a_result, some_figures
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = Settings(
     workloads=("put",),
     draw=None,

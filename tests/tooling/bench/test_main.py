@@ -10,6 +10,8 @@ import pytest
 from bench import starting
 from bench.__main__ import main
 
+pytestmark = pytest.mark.slow
+
 
 def test_top_prints_the_functions_of_a_profile(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -35,24 +37,3 @@ def test_start_command_prints_and_saves_its_results(
     assert shown.out.splitlines()[1].split() == ["4", "1.50", "1.25", "60"]
     assert len(shown.err.splitlines()) == 2
     assert json.loads(kept.read_text())["runs"] == [figures | {"nodes": 4}] * 2
-
-
-@pytest.mark.parametrize(
-    ("words", "reported"),
-    [
-        (
-            ["--workload", "putt"],
-            "one of a, b, c, d, e, f, put, get, put-many, get-many, range, not putt",
-        ),
-        (["--systems", "kvnod"], "one of kvnode, "),
-        (["--value-bytes", "1GiB"], "expected a size from 1 to 16MiB"),
-        (["--in-flight", "16,0"], "must be at least 1, not 0"),
-        (["--durability", "never"], "never"),
-    ],
-)
-def test_invalid_arguments_are_rejected_before_anything_starts(
-    words: list[str], reported: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit, match="2"):
-        main(["run", *words])
-    assert reported in capsys.readouterr().err

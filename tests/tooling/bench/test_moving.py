@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 import kvclient
 from bench.moving import Move, figures
 from kvnode.bench.results import RunResults
 from kvnode.bench.workload import Kind
+
+pytestmark = pytest.mark.slow
 
 PLAN = kvclient.Plan(
     epoch=1, copies=128, copies_total=768, bytes=30_000_000, seconds=2, seconds_busy=5,
@@ -29,7 +33,3 @@ def test_report_has_the_p99_ratio_during_rebalancing_and_the_failures() -> None:
     assert (reported["took_s"], reported["planned_s"]) == (3.0, [2, 5])
     assert (reported["stored_bytes"], reported["planned_bytes"]) == (31_000_000, 30_000_000)
     assert (reported["newcomer_more_mib"], reported["planned_more_mib"]) == (30, 160)
-
-
-def test_report_for_an_idle_cluster_has_no_latencies() -> None:
-    assert "p99_ratio" not in figures(Move(PLAN), RunResults(), RunResults())

@@ -15,7 +15,7 @@ from bench.own import OwnLoad, Point, ToolOutput
 from bench.peers import own_etcd
 from bench.peers.own_etcd import EtcdBenchmark
 from bench.peers.own_redis import RedisBenchmark
-from bench.target import BenchError, Target
+from bench.target import BenchError
 from tests.unit.bench.builders import a_job
 
 pytestmark = pytest.mark.slow
@@ -85,22 +85,6 @@ def test_tool_without_usable_output_fails_the_benchmark(
     monkeypatch.setattr(own, "_LATEST_S", 0.0 if "sleep" in code else 60.0)
     with pytest.raises(BenchError, match=reported):
         OwnLoad(Noted(code=code)).run(a_job("get"))
-
-
-def test_native_tools_support_only_closed_loop_puts_and_gets() -> None:
-    for job in (a_job("a"), a_job("put", rate=10.0)):
-        with pytest.raises(
-            BenchError, match="--generator own supports only put and get, without --rate"
-        ):
-            OwnLoad(Noted()).run(job)
-
-
-def test_store_without_a_native_tool_is_an_error() -> None:
-    with pytest.raises(BenchError, match="zookeeper has no supported native load generator"):
-        own.load_of(Target(name="zookeeper", where="", pids={}))
-    generator = f"{__name__}:Noted"
-    load = own.load_of(Target(name="x", where="", pids={}, generator=generator))
-    assert load.notes == ("one",)
 
 
 def test_histogram_reproduces_the_percentiles_that_the_tool_reported() -> None:

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 class NotedEtcd:
     """A fake etcd with one key, which another client writes between the first read and

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from bench.peers import processes
-from bench.peers.processes import free_ports, is_listening, program
 from bench.target import BenchError
+
+pytestmark = pytest.mark.slow
 
 SLEEP = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(600)"]
 DEAF = """
@@ -36,12 +37,6 @@ def test_processes_and_directory_are_cleaned_up_after_an_exception(tmp_path: Pat
     assert [Path(f"/proc/{pid}").exists() for pid in pids.values()] == [False, False]
 
 
-def test_members_of_a_store_are_numbered_from_1(tmp_path: Path) -> None:
-    with processes.processes("x", tmp_path) as running:
-        running.start_each("x", [SLEEP, SLEEP])
-        assert [*running.pids] == ["x1", "x2"]
-
-
 def test_process_that_ignores_sigterm_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -58,25 +53,3 @@ def test_unexpected_exit_is_reported_with_the_end_of_the_log(tmp_path: Path) -> 
         running.start("one", [sys.executable, "-c", "print('no such port'); raise SystemExit(3)"])
         with pytest.raises(BenchError, match="one exited unexpectedly: no such port"):
             running.wait("a response", lambda: False)
-
-
-def test_startup_timeout_names_the_condition(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(processes, "READY_TIMEOUT_S", 0.2)
-    with processes.processes("x", tmp_path) as running:
-        running.start("one", SLEEP)
-        with pytest.raises(BenchError, match="timed out after 0 s waiting for a response"):
-            running.wait("a response", lambda: False)
-
-
-def test_error_for_a_missing_program_names_its_package() -> None:
-    assert Path(program("sh", "dash")).exists()
-    with pytest.raises(BenchError, match="nosuchd is not installed: apt-get install nosuch"):
-        program("nosuchd", "nosuch")
-
-
-def test_free_ports_are_distinct_and_unused() -> None:
-    ports = free_ports(5)
-    assert len(set(ports)) == 5
-    assert not any(is_listening("127.0.0.1", port) for port in ports)

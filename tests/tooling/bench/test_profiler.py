@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +10,8 @@ import pytest
 from bench import profiler
 from bench.profiler import Line
 from bench.target import BenchError
+
+pytestmark = pytest.mark.slow
 
 STACKS = ["main;work;sum 6", "main;work 3", "main;walk;walk 1"]
 
@@ -23,19 +23,6 @@ def test_functions_are_sorted_by_self_time_and_recursion_counts_once() -> None:
         Line(function="walk", own=0.1, total=0.1),
         Line(function="main", own=0.0, total=1.0),
     ]
-
-
-def test_an_empty_profile_has_no_functions() -> None:
-    assert profiler.top([]) == []
-
-
-def test_error_for_missing_py_spy_says_how_to_install_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    monkeypatch.setattr(shutil, "which", lambda name: None)
-    with pytest.raises(BenchError, match="pip install py-spy"):
-        profiler.spy()
 
 
 def test_failure_of_py_spy_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

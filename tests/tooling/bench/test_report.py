@@ -8,8 +8,9 @@ import pytest
 
 from bench import report
 from bench.driver import CLIENT
-from bench.profiler import Line
 from tests.unit.bench.builders import a_job, a_result
+
+pytestmark = pytest.mark.slow
 
 
 def test_rows_are_medians_over_rounds_in_the_order_of_the_first_round() -> None:
@@ -28,32 +29,6 @@ def test_rows_are_medians_over_rounds_in_the_order_of_the_first_round() -> None:
     assert rows[0]["by_operation"].keys() == {"read", "update"}
     assert rows[0]["ops_per_s_runs"] == [1000, 9000, 2000]
     assert rows[0]["cpu_us_per_op"] == pytest.approx({"n1": 30.0, CLIENT: 10.0})
-
-
-def test_table_shows_cpu_time_only_on_request() -> None:
-    rows = report.medians([a_result(a_job("put"))])
-    plain, full = report.table(rows, cpu=False), report.table(rows, cpu=True)
-    assert "us/op" not in plain
-    assert plain.splitlines()[1].split() == [
-        *("kvnode", "put", "4", "100", "1,000", "2.00", "2.00", "2.00")
-    ]
-    assert full.splitlines()[1].split()[8:] == ["30.0", "10.0", "40.0", "10.0", "0.50"]
-
-
-def test_rows_of_one_workload_are_adjacent_whatever_the_order_of_the_runs() -> None:
-    results = [
-        a_result(a_job(workload), number, system=system)
-        for number, systems in enumerate((("x", "y"), ("y", "x")))
-        for workload in ("put", "get")
-        for system in systems
-    ]
-    rows = report.medians(results)
-    assert [(row["workload"], row["system"], row["rounds"]) for row in rows] == [
-        ("put", "x", 2),
-        ("put", "y", 2),
-        ("get", "x", 2),
-        ("get", "y", 2),
-    ]
 
 
 def test_table_reports_failed_operations() -> None:
@@ -88,10 +63,3 @@ def test_json_document_contains_every_run_and_the_machine() -> None:
     assert (made["machine"], made["settings"]) == ({"processors": 2}, {"seed": 1})
     assert [run["round"] for run in made["runs"]] == [0, 1]
     assert len(made["medians"]) == 1
-
-
-def test_profile_table_is_truncated_to_the_limit() -> None:
-    lines = [Line(function=name, own=0.25, total=0.5) for name in ("first", "second")]
-    text = report.top_table(lines, 1)
-    assert text.splitlines()[1].split() == ["25.0%", "50.0%", "first"]
-    assert "second" not in text

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from bench import resp
+
+pytestmark = pytest.mark.slow
 
 
 def test_ratio_is_the_median_of_the_rounds_ratios() -> None:

@@ -9,6 +9,8 @@ from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
 
+pytestmark = pytest.mark.slow
+
 
 def test_ring_benchmark_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ring, "REPEATS", 1)

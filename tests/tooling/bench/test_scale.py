@@ -7,7 +7,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from bench import scale
+
+pytestmark = pytest.mark.slow
 
 
 def run(p50: float, cpu: float = 10.0, **more: Any) -> dict[str, Any]:

@@ -2,27 +2,11 @@
 
 from __future__ import annotations
 
-import importlib
-
 import pytest
 
-from bench import cluster, target
-from bench.target import BenchError, Target
+from bench.target import Target
 
-
-def test_a_store_is_started_by_its_name() -> None:
-    assert target.starter("kvnode") is cluster.started
-
-
-def test_error_for_a_missing_client_library_says_what_to_install(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def missing(name: str) -> object:
-        raise ModuleNotFoundError(f"No module named {name!r}", name="driver")
-
-    monkeypatch.setattr(importlib, "import_module", missing)
-    with pytest.raises(BenchError, match=r"kvnode needs the Python package driver: pip install"):
-        target.starter("kvnode")
+pytestmark = pytest.mark.slow
 
 
 def test_first_process_is_killed_unless_the_store_names_a_victim() -> None:

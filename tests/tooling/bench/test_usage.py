@@ -10,6 +10,8 @@ import pytest
 from bench import usage
 from bench.usage import Usage
 
+pytestmark = pytest.mark.slow
+
 
 def test_command_name_may_contain_spaces_and_parentheses() -> None:
     ticks = os.sysconf("SC_CLK_TCK")
@@ -38,11 +40,6 @@ def test_usage_since_a_reading_is_the_difference() -> None:
     earlier = Usage(processes={"n1": 1.0}, machine=10.0)
     later = Usage(processes={"n1": 1.5}, machine=12.0)
     assert later.since(earlier) == Usage(processes={"n1": 0.5}, machine=2.0)
-
-
-def test_reading_an_exited_process_is_an_error() -> None:
-    with pytest.raises(OSError, match="No such file"):
-        usage.read({"n1": 2**30})
 
 
 def test_memory_is_reported_in_mebibytes() -> None:

@@ -9,6 +9,8 @@ from tests.model.reference.conditional import Condition, Refusal
 from tests.model.reference.versions import MISSING, Observation, Version
 from tests.tooling.model.builders import KEYS, accepts, at, model_of, readable
 
+pytestmark = pytest.mark.slow
+
 OLD = Observation.of(b"old")
 
 

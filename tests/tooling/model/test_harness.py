@@ -22,6 +22,8 @@ from tests.model.steps.jobs import _check_interrupt_report
 from tests.model.steps.keys import Get, Put
 from tests.model.steps.nodes import Converge, Kill
 
+pytestmark = pytest.mark.slow
+
 # ---- the generator and the replay format ---------------------------------------------------------
 
 

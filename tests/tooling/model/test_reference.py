@@ -18,6 +18,8 @@ from tests.model.reference.rights import allows
 from tests.model.reference.versions import NEVER, Observation, expiry_at
 from tests.tooling.model.builders import KEYS, ROOM, accepts, at, model_of, readable
 
+pytestmark = pytest.mark.slow
+
 
 def overwritten(model, **options):
     model.put(KEYS, b"k", b"old", None, at(100))
