@@ -486,14 +486,14 @@ def general_redis_differences() -> dict[str, str]:
         "Consistency": "Commands use the keyspace's r and w, and have kvnode's "
         "[guarantees](../guarantees.md). A connection is not a session: it reads its own writes "
         "because r + w > n, which is the default.",
-        "Concurrent clients": "Commands of different connections are not serialized. A reply such "
-        'as "1 key deleted" describes what a read showed just before the write, so two callers '
-        "can both get it. To choose one winner, use a command that needs a majority, such as "
-        "`SET NX`, and do not [mix it with plain writes](../guarantees.md#mixed-writes).",
-        "Several keys": "A command with several keys works key by key. Other clients can see a "
-        "part of its effect, and a failure can leave a part of it.",
+        "Concurrent clients": "Commands [take turns](../guarantees.md#redis-commands) at their "
+        "keys, except on a node that reaches no majority of a key's replicas, or in a keyspace "
+        'with `isolate_commands = false`. There, two callers can both get a reply such as "1 key '
+        'deleted", and only a command that needs a majority, such as `SET NX`, chooses one winner.',
+        "Several keys": "A command with several keys works key by key. Native calls such as `get` "
+        "can see a part of its effect, and a failure can leave a part of it.",
         "Pipelines": "Replies keep their order, and so do the commands on one key. Commands on "
-        "different keys run concurrently, so other clients can see their effects in any order.",
+        "different keys run concurrently, so native calls can see their effects in any order.",
         "Sizes": f"A key has 1 to {constants.KEY_BYTES_MAX:,} bytes. A value above "
         f"`value_bytes` ({amount(limits.value_bytes, 'bytes')} by default) is stored in parts. "
         f"A command of more than `client_bytes` ({amount(limits.client_bytes, 'bytes')} by "

@@ -1,6 +1,6 @@
 """`python -m tests.soak.celery_kills`: runs Celery tasks while nodes are killed one at a time.
 
-The application is that of docs/redis/job-queues.md, with the Sentinel transport. Each task appends
+The application is that of docs/redis/recipes.md, with the Sentinel transport. Each task appends
 its number to a file, so the count does not depend on the store. The producer sends a task again if
 sending it fails. The exit status is 1 if a task never ran, or if a worker has exited.
 """

@@ -45,6 +45,12 @@ def examples(page: str) -> list[Example]:
     ]
 
 
+def file_name(page: str, example: Example) -> str | None:
+    """Return the file that the text before an example names, as in "Put this in `shop.py`:"."""
+    named = re.search(r"`(\w+\.py)`:$", page.splitlines()[example.line - 4])
+    return named[1] if named else None
+
+
 def with_ports(text: str, base: int) -> str:
     """Replace the manual's node addresses, 127.0.0.1:7001 and up, by ports from `base` on."""
     return re.sub(r"127\.0\.0\.1:700(\d)", lambda m: f"127.0.0.1:{base + int(m[1]) - 1}", text)

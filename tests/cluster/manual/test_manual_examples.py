@@ -7,7 +7,6 @@ cluster. The README and the tutorial are typed by test_readme.py.
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -17,15 +16,18 @@ import redis
 
 from kvclient import Client
 from kvclient.testing import schedule
-from tests.support.examples import examples, run_python, with_ports
+from tests.support.examples import examples, file_name, run_python, with_ports
 from tests.support.processes.nodes import environment
+
+pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 SCRIPT_PAGES = [
-    "use/client-data-types.md",
+    "redis/data-types.md",
     "start/installation.md",
     "start/data-model.md",
     "start/from-redis-or-cassandra.md",
+    "use/conditional-writes.md",
     "use/client.md",
     "redis/README.md",
     "redis/scripts.md",
@@ -41,12 +43,9 @@ def python_blocks(page):
     text = (DOCS / page).read_text("utf-8")
     for example in examples(text):
         if example.language == "python" and example.reason_not_run is None:
-            introduction = text.splitlines()[example.line - 4]
-            named = re.search(r"`(\w+\.py)`:$", introduction)
-            yield example, named[1] if named else None
+            yield example, file_name(text, example)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", SCRIPT_PAGES)
 def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -65,7 +64,6 @@ def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypa
                 each.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "default_file", "expected_files"),
     [
@@ -112,7 +110,9 @@ def test_every_example_is_run_or_marked_as_not_run(page):
         if example.reason_not_run is None
     }
     run = {"python"} if page in (*SCRIPT_PAGES, "use/patterns.md") else set()
-    assert languages <= (run | {"toml"} if page == "use/chaos.md" else run)
+    # tests/support/workloads/job_queues.py runs the shell commands of the recipes.
+    others = {"use/chaos.md": {"toml"}, "redis/recipes.md": {"sh"}}
+    assert languages <= run | others.get(page, set())
 
 
 @pytest.mark.parametrize("code", ["1 + 1  # 3", "print(1 + 1)  # 3", "two = 1 + 1  # 2"])

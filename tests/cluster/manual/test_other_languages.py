@@ -19,6 +19,8 @@ from kvproto.messages import MESSAGE_BYTES_MAX
 from tests.support.clients.wire import TIMEOUT_S, call
 from tests.support.processes.nodes import Nodes
 
+pytestmark = pytest.mark.slow
+
 MANUAL = (Path(__file__).resolve().parents[3] / "docs/use/other-languages.md").read_text()
 VERSIONS = ("v1", "v1alpha")
 

@@ -22,9 +22,11 @@ from pathlib import Path
 import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.examples import examples, stated_values, with_ports
+from tests.support.examples import examples, file_name, stated_values, with_ports
 from tests.support.processes.nodes import free_base, without_progress
 from tests.support.scale import is_soak
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[3]
 UP = "python3 dev.py up"
@@ -38,10 +40,16 @@ _NEVER_CLONED = shutil.ignore_patterns(".*", "__pycache__", "bench", "docs")
 def commands(page: str) -> Iterator[tuple[str, str]]:
     """Yield each command of a page with its expected output.
 
-    A Python program is one command. Its output is the values that its comments state.
+    A Python program is one command. Its output is the values that its comments state. A program
+    that the page gives a file name is only saved.
     """
-    for language, text, _, reason_not_run in examples((ROOT / page).read_text()):
+    source = (ROOT / page).read_text()
+    for example in examples(source):
+        language, text, _, reason_not_run = example
         assert reason_not_run is None
+        if name := file_name(source, example):
+            yield f"cat > {name} <<'EOF'\n{text}EOF", ""
+            continue
         if language == "python":
             yield f"python - <<'EOF'\n{text}EOF", "\n".join(stated_values(text).values())
             continue
@@ -94,11 +102,11 @@ def clone(tmp_path: Path, base: int) -> Path:
 def adapted(text: str, base: int) -> str:
     """Return the text with the nodes' default ports replaced by free ones.
 
-    Outside a soak run, the copy of Python's standard library also skips its two largest parts,
-    which only some installations have: its tests and a static library.
+    Outside a soak run, the copy of Python's standard library skips its largest parts: its tests
+    and its binary libraries.
     """
     if not is_soak():
-        text = text.replace("'__pycache__'", "'__pycache__', 'config-*', 'test'")
+        text = text.replace("'__pycache__'", "'__pycache__', 'config-*', 'test', '*.so'")
     text = text.replace("redis-cli ", "redis-cli --no-raw ")  # as on a terminal
     return with_ports(text, base)
 
@@ -153,7 +161,7 @@ class Terminal:
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", pytest.param("docs/start/tutorial.md", marks=pytest.mark.slow)]
+    "page", ["README.md", "docs/start/tutorial.md"]
 )
 def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -> None:
     first, second = Terminal(clone), Terminal(clone)
@@ -166,7 +174,7 @@ def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -
                 first.type(f"exec {line}")
                 first.until("Ctrl-C")
             elif line.startswith("redis-cli") and not shutil.which("redis-cli", path=_SYSTEM_PATH):
-                continue  # The quick tier must pass on a machine that has only Python.
+                continue  # The test must pass on a machine that has only Python.
             elif not line.startswith(THE_SUITE):
                 assert normalized(second.run(adapted(line, base))) == normalized(printed), line
         first.process.send_signal(signal.SIGINT)

@@ -1,6 +1,6 @@
 """Unmodified programs that are built on Redis's data types run on three nodes.
 
-The Celery and rq programs are those of docs/redis/job-queues.md. test_manual_examples.py runs
+The Celery and rq programs are those of docs/redis/recipes.md. test_manual_examples.py runs
 Flask-Limiter as docs/redis/recipes.md shows it, and tests/soak/celery_kills.py kills nodes.
 """
 

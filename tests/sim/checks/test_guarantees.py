@@ -23,6 +23,7 @@ from tests.sim.world.touching import touch
 
 PAGE = (Path(__file__).parents[3] / "docs" / "guarantees.md").read_text()
 PROMISES, EXCEPTIONS = PAGE.split("\n## Exceptions\n")
+OVERVIEW, PROMISES = PROMISES.split("\n## Durability\n")
 AVAILABILITY = [
     [cell.strip() for cell in line.strip("|").split("|")]
     for line in PAGE.splitlines()
@@ -38,6 +39,7 @@ def test_the_page_lists_exactly_the_excuses_of_the_checker():
 @pytest.mark.parametrize("excuse", Excuse)
 def test_each_exception_limits_a_guarantee_and_says_how_to_avoid_it(excuse):
     section = EXCEPTIONS.split(f"### {excuse}\n")[1].split("\n### ")[0]
+    assert f"[{excuse}](#{excuse})" in OVERVIEW
     assert f"[{excuse}](#{excuse})" in PROMISES
     assert "**To avoid it,**" in section
 

@@ -1,9 +1,8 @@
-"""Runs the programs of docs/redis/job-queues.md against a cluster, each in a process of its own."""
+"""Runs the job queues of docs/redis/recipes.md against a cluster, each in a process of its own."""
 
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import signal
 import subprocess
@@ -12,11 +11,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.support.examples import examples, with_ports
+from tests.support.examples import examples, file_name, with_ports
 from tests.support.processes.nodes import Nodes, environment
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = ROOT / "docs/redis/job-queues.md"
+PAGE = ROOT / "docs/redis/recipes.md"
 _RUN_EXAMPLE = (
     "import pathlib, sys; from tests.support.examples import run_python; "
     "run_python(sys.stdin.read(), {}, pathlib.Path('example'))"
@@ -30,15 +29,15 @@ class Programs:
         self.folder, self.commands = folder, {}
         self._environment = environment()  # The programs find their own modules in `folder`.
         first_port = int(nodes.local.addresses[0].rpartition(":")[2])
-        page = PAGE.read_text("utf-8")
+        page = PAGE.read_text("utf-8").split("\n## Job queues\n")[1]
         for example in examples(page):
             if example.language == "sh":
                 words = shlex.split(example.text)
                 self.commands[words[0]] = words[1:]
                 continue
-            named = re.search(r"`(\w+\.py)`:$", page.splitlines()[example.line - 4])
-            assert named, f"the example in line {example.line} has no file name"
-            (folder / named[1]).write_text(with_ports(example.text, first_port), "utf-8")
+            name = file_name(page, example)
+            assert name, f"this example has no file name:\n{example.text}"
+            (folder / name).write_text(with_ports(example.text, first_port), "utf-8")
 
     def text(self, name: str) -> str:
         return (self.folder / name).read_text("utf-8")
