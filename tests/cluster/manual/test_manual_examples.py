@@ -36,6 +36,12 @@ SCRIPT_PAGES = [
     "use/chaos.md",
 ]
 PAGES = [*SCRIPT_PAGES, "use/patterns.md", "guarantees.md", "glossary.md", "README.md"]
+FORKING_PYTEST = """
+import sys, pytest
+from tests.support.processes.forkserver import forking
+with forking():
+    sys.exit(pytest.main(["--disable-plugin-autoload", "-p", "no:cacheprovider", sys.argv[1]]))
+"""
 
 
 def python_blocks(page):
@@ -85,7 +91,7 @@ def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
     for name, text in files.items():
         (tmp_path / name).write_text(text, "utf-8")
     result = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)],
+        [sys.executable, "-c", FORKING_PYTEST, str(tmp_path)],
         cwd=tmp_path,
         env=environment(),
         capture_output=True,
