@@ -7,15 +7,12 @@ is safe. A new one fails the test until it has been reviewed and listed.
 
 from __future__ import annotations
 
-import ast
 import re
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("kvnode", "client/kvclient", "proto/kvproto")
+from tests.docs.messages import source_texts
+
 STEP = re.compile(
     r"\b(?:[Rr]emove|[Dd]elete|[Ww]ipe|[Ee]rase|[Rr]eset|[Dd]iscard|[Dd]rop|[Pp]urge|[Oo]verwrite)"
     r" (?:the|its|it|this|that|all|each|your|\{\})"
@@ -62,35 +59,11 @@ SAFE = {
 }
 
 
-def texts(tree: ast.AST) -> Iterator[str]:
-    """Yield every string literal except docstrings, with each f-string field as {}."""
-    reported: set[int] = set()
-    for node in ast.walk(tree):  # The walk visits a parent before its children.
-        if isinstance(node, ast.JoinedStr):
-            reported.update(map(id, node.values))
-            yield "".join(
-                str(each.value) if isinstance(each, ast.Constant) else "{}" for each in node.values
-            )
-        elif isinstance(node, ast.Expr):
-            reported.add(id(node.value))
-        elif isinstance(node, ast.Constant) and id(node) not in reported:
-            yield str(node.value)
-
-
-def steps() -> dict[str, str]:
-    """Return each string that names a destructive step, with the file that contains it."""
-    modules = [path for source in SOURCES for path in sorted((ROOT / source).rglob("*.py"))]
-    return {
-        text: str(path.relative_to(ROOT))
-        for path in modules
-        for text in texts(ast.parse(path.read_text()))
-        if " " in text and STEP.search(text)
-    }
-
-
 @pytest.mark.slow
 def test_every_message_that_advises_a_destructive_step_is_listed_as_safe() -> None:
-    found = steps()
+    found = {
+        text: path for text, path in source_texts().items() if " " in text and STEP.search(text)
+    }
     unsafe = [text for text in found if not any(phrase in text for phrase in SAFE)]
     assert {found[text]: text for text in unsafe} == {}, "is it safe there?"
     assert [phrase for phrase in SAFE if not any(phrase in text for text in found)] == []

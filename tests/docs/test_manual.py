@@ -63,6 +63,6 @@ def test_every_page_that_a_source_names_exists() -> None:
     named = {
         (page, str(path.relative_to(ROOT)))
         for path in paths
-        for page in re.findall(r"\bdocs/[\w/-]+\.md\b", path.read_text())
+        for page in re.findall(r"docs/[\w/-]+\.md\b", path.read_text())
     }
     assert [each for each in sorted(named) if not (ROOT / each[0]).exists()] == []

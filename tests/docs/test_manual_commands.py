@@ -37,7 +37,12 @@ def arguments_of(line: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "page", [page.name for page in sorted(DOCS.glob("*.md")) if commands(page.read_text("utf-8"))]
+    "page",
+    [
+        str(page.relative_to(DOCS))
+        for page in sorted(DOCS.rglob("*.md"))
+        if page.parent.name != "reference" and commands(page.read_text("utf-8"))
+    ],
 )
 def test_commands_are_valid_exactly_as_written(page):
     """The cluster tests shorten or skip some of these commands, so each is also parsed here."""
@@ -47,6 +52,7 @@ def test_commands_are_valid_exactly_as_written(page):
         arguments.parse(name, COMMANDS[name], words[length:])
 
 
+@pytest.mark.slow
 def test_commands_for_issuing_certificates_create_the_stated_files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.toml").write_text('node = [{ id = "n1", address = "127.0.0.1:7001" }]\n')

@@ -12,6 +12,8 @@ from docs import generate
 from kvnode.cli.commands import COMMANDS
 from kvnode.core.settings import Limits
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_sections_of_a_docstring_become_lists():
     docstring = """Store a <value>.

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.docs.test_advice import ROOT, SOURCES, texts
+from tests.docs.messages import ROOT, source_texts, texts
 
 
 def quoted_messages(page: str) -> list[str]:
@@ -34,7 +34,5 @@ def test_a_reworded_message_is_reported():
 @pytest.mark.slow
 def test_every_quoted_message_exists_in_the_source():
     messages = quoted_messages((ROOT / "docs/operate/troubleshooting.md").read_text())
-    modules = [path for source in SOURCES for path in (ROOT / source).rglob("*.py")]
-    source = [text for path in modules for text in texts(ast.parse(path.read_text()))]
     assert len(messages) >= 30
-    assert missing(messages, source) == []
+    assert missing(messages, list(source_texts())) == []
