@@ -57,8 +57,8 @@ from kvnode.runtime.events import as_events
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
 from tests.support.core.host import LIMITS, Host
-from tests.support.memory_engine import MemoryEngine
-from tests.support.peer_frames import check_sendable
+from tests.support.core.peer_frames import check_sendable
+from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core import builders
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS
 

@@ -24,8 +24,8 @@ from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import ReadFailure, StorageDamaged
-from tests.support.memory_engine import MemoryEngine
-from tests.support.spaces import Space
+from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.spaces import Space
 from tests.unit.core.builders import CLUSTER_KEY, KEY, NOW, WALL_MS
 
 LIMITS = Limits()
