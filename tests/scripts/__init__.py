@@ -1,0 +1,1 @@
+"""Scenario scripts with recorded output, which are both tests and the examples of the tour."""
