@@ -43,6 +43,7 @@ from kvproto.parts import is_part_key
 from kvproto.timestamps import ms_of_hlc
 
 _SEGMENTS_A_ROUND = 4
+"""A restore proceeds in rounds, and a resumed one skips those that are complete."""
 _MISSING = "NOT is_present AND (expires_s IS NULL OR expires_s > ?)"
 
 

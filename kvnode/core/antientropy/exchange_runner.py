@@ -49,6 +49,7 @@ from kvnode.core.settings import Limits
 ANSWER_US = 5_000_000
 """How long an anti-entropy request waits for the peer's response, in microseconds."""
 _RUNNING_MAX = 8
+"""The number of exchanges that run at once. Further partitions wait."""
 _OPEN_MAX = 64
 """The maximum number of anti-entropy exchanges in progress, including paused ones. The limit is
 high because a paused exchange causes no load.

@@ -64,6 +64,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 
 _BATCH = 32
+"""The number of partitions whose tree roots one request compares."""
 _RETRY_US = 1_000_000
 """Microseconds between comparisons with a peer while a partition is catching up (unproven)."""
 _SOON_US = 100_000

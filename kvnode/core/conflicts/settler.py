@@ -56,7 +56,9 @@ from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import rule_for, settle
 
 _SLICE = 64
+"""The number of open conflicts that are read at once."""
 _PURGE_SLICE = 128
+"""The number of expired entries that are removed from the conflict log at once."""
 _TIMEOUT_US = 10_000_000
 _BUSY_SHARE = 4
 _GAP_US = 20_000

@@ -46,6 +46,7 @@ from kvnode.core.versions.dvvset import Record, covers
 from kvnode.core.versions.record import DamagedRecord, decode, verify
 
 _SLICE = 32
+"""The number of hints that are read at once."""
 _REST_US = 1_000_000
 """Microseconds between passes over an owner's hints when some could not be delivered."""
 _LONG_REST_US = 60_000_000

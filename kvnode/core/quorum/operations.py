@@ -47,6 +47,7 @@ OPERATION_ID_MAX = (1 << 62) - 1
 """The highest id of a client's operation. Higher ids belong to background jobs."""
 _LAP_US = 1_000_000
 _ROUTES_MAX = 16_384
+"""The cache, which has a route for each partition, keyspace and w, is emptied at this size."""
 
 
 class Route(NamedTuple):

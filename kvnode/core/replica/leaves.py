@@ -24,6 +24,7 @@ LEAF_BITS = 10
 LEAVES = 1 << LEAF_BITS
 _ALL = range(LEAVES)
 _SPARSE_BELOW = LEAVES // 2
+"""With fewer leaves in use, a snapshot stores only those instead of all leaves."""
 _SPARSE = struct.Struct("<HQ")
 _DENSE = struct.Struct(f"<{LEAVES}Q")
 SEED = 0x74726565  # The hash seed: "tree" in ASCII.

@@ -35,6 +35,7 @@ from kvnode.core.versions.types.base import CleanupRule, Crdt, EncodedState
 REGISTERS = 2_048
 """The number of registers in one sketch. A register is a byte below 128."""
 SPARSE_REGISTERS_MAX = 256
+"""A chunk with more registers in use is stored with a byte for every register."""
 ZEROS: Final = bytes(REGISTERS)
 _DECODED_MAX = 16
 """How many decoded states are cached. One write needs the same states several times."""
