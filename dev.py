@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from sysconfig import get_config_var
 
@@ -33,22 +34,21 @@ OLDEST, NEWEST = (3, 11), (3, 14)
 """The supported Python versions. rocksdict and grpcio have no wheels for newer ones."""
 
 CHECKS = (
+    ("types", "mypy"),
     ("lint", "ruff", "check", "."),
     ("format", "ruff", "format", "--check", "."),
     ("imports", "lint-imports"),
     ("generated code", "python", "proto/generate.py", "--check"),
     ("generated sync client", "python", "client/generate_sync.py", "--check"),
     ("generated reference pages", "python", "docs/generate.py", "--check"),
-    ("types", "mypy"),
 )
-"""The static checks that run before pytest, fastest first."""
+"""The static checks that run before pytest. The first takes longer than all the others."""
 
-CLUSTERS = "tests/cluster"
-"""Tests of real clusters. Their nodes need the CPU, so they run alone in one process."""
 PYTEST = ("python", "-m", "pytest")
-PARALLEL = ("--numprocesses", "auto", "--maxprocesses", "8", "--dist", "worksteal")
-NO_TESTS = 5
-"""The exit status of pytest when its arguments select nothing."""
+WORKERS = min((os.cpu_count() or 1) + 1, 8)
+"""There is one more worker than cores, because tests of real clusters often wait."""
+PARALLEL = ("--numprocesses", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder")
+"""A file's tests stay on one worker, because they may share a cluster."""
 TIERS = {"--quick": ("-m", "not slow"), "--slow": ("-m", "slow"), "--all": ()}
 """The options of `dev.py test`, each with the pytest arguments that select its tests."""
 
@@ -165,11 +165,22 @@ def up(args: list[str]) -> None:
     become("kvnode", "up", *args)
 
 
-def check() -> None:
-    """Run the static checks."""
-    for name, *command in CHECKS:
-        with step(name):
-            run(*command)
+def passes(check: tuple[str, ...]) -> bool:
+    """Run one static check, and print its verdict, with its output if it fails."""
+    name, tool, *args = check
+    done = subprocess.run([BIN / tool, *args], cwd=ROOT, input="", capture_output=True, text=True)
+    verdict = f"failed\n{done.stdout}{done.stderr}" if done.returncode else "ok"
+    print(f"-- {name}: {verdict}", flush=True)
+    return done.returncode == 0
+
+
+def check(args: list[str]) -> None:
+    """Run only the static checks."""
+    setup("dev")
+    with ThreadPoolExecutor(2) as pool:
+        failures = list(pool.map(passes, CHECKS)).count(False)
+    if failures:
+        sys.exit(f"dev.py: {failures} of {len(CHECKS)} checks failed; see above")
 
 
 def test(args: list[str]) -> None:
@@ -180,32 +191,8 @@ def test(args: list[str]) -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     tier, *rest = args or ["--quick"]
     if tier != "--slow":
-        check()
-    if tier in TIERS:
-        sys.exit(test_tier(*TIERS[tier], *rest))
-    else:
-        become(*PYTEST, *args)
-
-
-def test_tier(*selection: str) -> int | str:
-    """Run the selected cluster tests, then all other selected tests, even if the first part fails.
-
-    Returns:
-        0, or a message that names the parts that failed.
-    """
-    parts = {
-        "tests of real clusters": (CLUSTERS,),
-        "other tests": (*PARALLEL, f"--ignore={CLUSTERS}"),
-    }
-    statuses = {}
-    for name, where in parts.items():
-        print(f"-- {name}", flush=True)
-        command = [str(BIN / PYTEST[0]), *PYTEST[1:], *selection, *where]
-        statuses[name] = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL).returncode
-    if all(status == NO_TESTS for status in statuses.values()):
-        return "dev.py: no test was selected"
-    failed = [name for name, status in statuses.items() if status not in (0, NO_TESTS)]
-    return f"dev.py: {' and '.join(failed)} failed; see above" if failed else 0
+        check([])
+    become(*PYTEST, *((*PARALLEL, *TIERS[tier], *rest) if tier in TIERS else args))
 
 
 def prepare(args: list[str]) -> None:
@@ -260,6 +247,7 @@ def lock(args: list[str]) -> None:
 VERBS = {
     "up": up,
     "test": test,
+    "check": check,
     "setup": prepare,
     "format": tidy,
     "proto": proto,

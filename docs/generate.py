@@ -224,9 +224,9 @@ def python_page() -> Blocks:
     """Describe the public names of kvclient."""
     yield "# Python API"
     yield (
-        "This page lists the public classes of `kvclient`. The [client guide](../use/client.md) shows "
-        "how to use them. The exceptions are in [Errors](errors.md), and the fields of `Bounds` "
-        "are in [Limits](limits.md#client-settings)."
+        "This page lists the public classes of `kvclient`. The [client guide](../use/client.md) "
+        "shows how to use them. The exceptions are in [Errors](errors.md), and the fields of "
+        "`Bounds` are in [Limits](limits.md#client-settings)."
     )
     classes: dict[str, type] = {name: getattr(kvclient, name) for name in kvclient.__all__}
     main = [classes.pop(name) for name in MAIN_CLASSES]
@@ -249,7 +249,7 @@ def python_page() -> Blocks:
         if not issubclass(cls, kvclient.KVError | kvclient.Bounds):
             yield from class_blocks(cls, {})
     yield "## kvclient.testing"
-    yield "[Chaos testing](../use/chaos.md) shows how to test an application against a real cluster."
+    yield "[Chaos testing](../use/chaos.md) shows how to test a program against a real cluster."
     yield from class_blocks(kvclient.testing.Cluster, {})
 
 
@@ -368,8 +368,8 @@ def configuration_page() -> Blocks:
     yield "# Configuration"
     yield (
         "These are the settings of cluster.toml. `kvnode config --defaults` prints them as a "
-        "commented file. [Deployment](../operate/deployment.md#changing-the-configuration) explains which "
-        "ones you can change later."
+        "commented file. [Deployment](../operate/deployment.md#changing-the-configuration) "
+        "explains which ones you can change later."
     )
     sections = {
         "[cluster]": keys.CLUSTER,

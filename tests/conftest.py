@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import os
 import random
+import re
 import signal
 from collections import Counter
 from collections.abc import Generator, Iterable
@@ -19,8 +20,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import needs, seeds
 
-_LONGEST = "test_run.py"
-"""The file that takes longest: the random plans of tests/sim."""
+_SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
 
 # No database of past failures: the seed alone repeats a failure, on any machine.
 settings.register_profile(
@@ -60,6 +60,13 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.hypothesis_seed = str(seeds.run_seed())
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare the quick tier from importing the files whose tests are all slow."""
+    if config.option.markexpr == "not slow" and collection_path.match("test_*.py"):
+        return True if _SLOW_FILE.search(collection_path.read_text("utf-8")) else None
+    return None
+
+
 class _Backwards(pytest.Dir):
     """A directory whose test modules are imported in reverse order."""
 
@@ -78,12 +85,12 @@ def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Col
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Give all workers the same order: shuffled, or with the longest file first, so that no worker
-    is left running it alone at the end."""
+    """Give all workers the same order: shuffled, or by path. The long tests of real clusters
+    then come first, so that no worker is left running one alone at the end."""
     if config.option.shuffle:
         items.sort(key=_shuffled_position)
     elif hasattr(config, "workerinput"):
-        items.sort(key=lambda item: (item.path.name != _LONGEST, item.path))
+        items.sort(key=lambda item: item.path)
 
 
 def _shuffled_position(item: pytest.Item) -> tuple[int, int]:

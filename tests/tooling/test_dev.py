@@ -128,7 +128,7 @@ def test_a_tool_that_fails_stops_the_run_with_its_status(capfd: pytest.CaptureFi
 def ran(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
     """Record the commands that dev.py would run, instead of running them."""
     words: list[tuple[str, ...]] = []
-    for name in ("setup", "run", "become"):
+    for name in ("setup", "check", "become"):
         monkeypatch.setattr(dev, name, lambda *more: words.append(more))
     monkeypatch.chdir(ROOT)  # dev.py changes the directory; this restores it afterwards.
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # dev.py removes this variable.
@@ -155,57 +155,35 @@ def ending(clone: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None
 def run_test_verb(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], *args: str
 ) -> tuple[object, list[str]]:
-    """Run `dev.py test ARGS` with fake tools; return its exit code and the commands it ran."""
+    """Run `dev.py test ARGS` with fake tools; count the passed checks, and list the test runs."""
     monkeypatch.setattr(dev, "setup", lambda kind: None)
     monkeypatch.chdir(ROOT)  # restored afterwards, like the variable below
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-    with pytest.raises(SystemExit) as over:
-        dev.test(list(args))
-    lines = capfd.readouterr().out.splitlines()
-    return over.value.code, [line for line in lines if not line.startswith("-- ")]
+    commands = []
+    monkeypatch.setattr(dev, "become", lambda *words: commands.append(words))
+    dev.test(list(args))
+    return capfd.readouterr().out.count(": ok\n"), commands
 
 
 @pytest.mark.parametrize(
-    ("args", "has_checks", "selection"),
+    ("args", "checks", "selection"),
     [
-        ((), True, "-m not slow "),
-        (("--slow",), False, "-m slow "),
-        (("--all",), True, ""),
-        (("--quick", "--shuffle"), True, "-m not slow --shuffle "),
+        ((), len(dev.CHECKS), ("-m", "not slow")),
+        (("--slow",), 0, ("-m", "slow")),
+        (("--all", "--shuffle"), len(dev.CHECKS), ("--shuffle",)),
     ],
 )
-def test_a_tier_runs_its_cluster_tests_alone_and_then_all_its_other_tests(
-    ending, monkeypatch, capfd, args: tuple[str, ...], has_checks: bool, selection: str
-) -> None:
+def test_a_tier_runs_its_checks_and_its_tests(ending, monkeypatch, capfd, args, checks, selection):
     ending("")
-    status, (*checks, clusters, others) = run_test_verb(monkeypatch, capfd, *args)
-    assert status == 0
-    assert checks == [f"{tool} {' '.join(rest)}" for _, tool, *rest in dev.CHECKS if has_checks]
-    assert clusters == f"python -m pytest {selection}tests/cluster"
-    assert others == f"python -m pytest {selection}{' '.join(dev.PARALLEL)} --ignore=tests/cluster"
+    command = (*dev.PYTEST, *dev.PARALLEL, *selection)
+    assert run_test_verb(monkeypatch, capfd, *args) == (checks, [command])
 
 
-@pytest.mark.parametrize(
-    ("how", "status"),
-    [
-        ("*--ignore*) exit 1;;", "dev.py: other tests failed; see above"),
-        ("*slow?tests/cluster) exit 1;;", "dev.py: tests of real clusters failed; see above"),
-        ("*--ignore*) exit 5;;", 0),
-        ("*pytest*) exit 5;;", "dev.py: no test was selected"),
-    ],
-)
-def test_both_parts_run_and_a_failure_in_either_fails_the_run(
-    ending, monkeypatch, capfd, how: str, status: int | str
-) -> None:
-    ending(how)
-    code, commands = run_test_verb(monkeypatch, capfd)
-    assert code == status
-    assert sum("pytest" in command for command in commands) == 2
-
-
-def test_no_test_runs_after_a_check_has_failed(ending, monkeypatch, capfd) -> None:
+def test_a_failed_check_shows_its_output_and_fails_the_run(ending, monkeypatch, capfd) -> None:
     ending("check*) exit 3;;")
-    assert run_test_verb(monkeypatch, capfd) == (3, ["ruff check ."])
+    with pytest.raises(SystemExit, match=r"1 of \d+ checks failed"):
+        run_test_verb(monkeypatch, capfd)
+    assert "ruff check ." in capfd.readouterr().out
 
 
 def test_test_verb_lets_nodes_write_bytecode(ran: list[tuple[str, ...]]) -> None:
