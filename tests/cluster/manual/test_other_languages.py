@@ -1,4 +1,4 @@
-"""What docs/use/other-languages.md promises to gRPC clients: reflection, Go packages, size limits."""
+"""The promises of docs/use/other-languages.md: reflection, Go packages and size limits."""
 
 from __future__ import annotations
 
