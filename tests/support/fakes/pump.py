@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from typing import Any
 
 from kvnode.core.messages import Event
@@ -14,12 +15,16 @@ class FakePump:
     """A fake pump that records the submitted events."""
 
     def __init__(self) -> None:
-        self.clock = LoopClock()
         self.failures: list[BaseException] = []
         self.fail = self.failures.append
         self.tracing = Tracing(lambda _: None)
         self.all: list[Event] = []
         self._news: asyncio.Queue[Event] = asyncio.Queue()
+
+    @functools.cached_property
+    def clock(self) -> LoopClock:
+        """Create the clock on first use, because it needs a running event loop."""
+        return LoopClock()
 
     def submit(self, event: Event) -> None:
         self.all.append(event)
