@@ -9,11 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import PeerMessage
+from kvnode.core.messages import PeerMessage, ReplicaWrite
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot, covers, find
 from kvnode.core.versions.merge import put, sync
-from tests.support.sides import Sides, keys_of
+from tests.support.core.cluster import Cluster
+from tests.support.core.exchanges import keys_of, lose, plant, run, unlinked
 from tests.unit.core.builders import version
 
 KEYS = keys_of(0, 3) + keys_of(1, 3)
@@ -27,7 +28,7 @@ history = st.lists(write, max_size=25)
 LETTERS = {1: "a", 2: "b", 3: "c"}
 
 
-def play(sides: Sides, events: list[tuple[StorageKey, int, set[int], int]]) -> list[Dot]:
+def play(cluster: Cluster, events: list[tuple[StorageKey, int, set[int], int]]) -> list[Dot]:
     """Apply the client writes, and return their dots in order."""
     counters: dict[tuple[int, int], int] = {}
     written = []
@@ -35,11 +36,11 @@ def play(sides: Sides, events: list[tuple[StorageKey, int, set[int], int]]) -> l
         place = (coordinator, key[0] >> 7)
         counters[place] = counters.get(place, 0) + 1
         made = version(f"{LETTERS[coordinator]}{counters[place]}", ms=ms, key=key)
-        mine = sides[coordinator].state(key)
-        sides[coordinator].hold(key, put(mine, made, seen=mine.context))
+        mine = cluster[coordinator].record(key)
+        plant(cluster[coordinator], key, put(mine, made, seen=mine.context))
         for other in sorted(reach - {coordinator}):
-            merged = sync(sides[other].state(key), sides[coordinator].state(key))
-            sides[other].hold(key, merged)
+            merged = sync(cluster[other].record(key), cluster[coordinator].record(key))
+            plant(cluster[other], key, merged)
         written.append(made.dot)
     return written
 
@@ -50,7 +51,7 @@ def play(sides: Sides, events: list[tuple[StorageKey, int, set[int], int]]) -> l
 def test_replicas_converge_and_then_need_no_more_repairs(
     events: list[tuple[StorageKey, int, set[int], int]], losses: int, rng: random.Random
 ) -> None:
-    sides = Sides(limits=Limits(exchange_interval_ms=3_000))
+    cluster = unlinked(limits=Limits(exchange_interval_ms=3_000))
     left = [losses]
 
     def lost(source: int, target: int, _message: PeerMessage) -> bool:
@@ -58,25 +59,25 @@ def test_replicas_converge_and_then_need_no_more_repairs(
         left[0] -= hit
         return hit
 
-    sides.lost = lost
+    cluster.drops = lost
     half = len(events) // 2
-    play(sides, events[:half])
+    play(cluster, events[:half])
     for a, b in ((1, 2), (1, 3), (2, 3)):
-        sides.link(a, b)
-    sides.run(200)
-    one, two, three = (sides[number] for number in (1, 2, 3))
-    joined = {key: one.state(key) for key in KEYS}
-    for side in (two, three):
-        assert {key: side.state(key) for key in KEYS} == joined
-        assert [side.trees.root(Partition(p), 1) for p in (0, 1)] == [
-            one.trees.root(Partition(p), 1) for p in (0, 1)
+        cluster.connect(a, b)
+    run(cluster, 200)
+    one, two, three = (cluster[number] for number in (1, 2, 3))
+    joined = {key: one.record(key) for key in KEYS}
+    for host in (two, three):
+        assert {key: host.record(key) for key in KEYS} == joined
+        assert [host.replica.trees.root(Partition(p), 1) for p in (0, 1)] == [
+            one.replica.trees.root(Partition(p), 1) for p in (0, 1)
         ]
-        assert [side.node_clock.report(Partition(p)) for p in (0, 1)] == [
-            one.node_clock.report(Partition(p)) for p in (0, 1)
+        assert [host.replica.node_clock.report(Partition(p)) for p in (0, 1)] == [
+            one.replica.node_clock.report(Partition(p)) for p in (0, 1)
         ]
-    writes = [side.writes for side in sides.sides.values()]
-    sides.run(30)
-    assert writes == [side.writes for side in sides.sides.values()]
+    writes = cluster.messages(ReplicaWrite)
+    run(cluster, 30)
+    assert writes == cluster.messages(ReplicaWrite)
 
 
 @pytest.mark.slow
@@ -85,20 +86,20 @@ def test_replicas_converge_and_then_need_no_more_repairs(
 def test_replica_that_lost_a_partition_recovers_it_without_data_loss(
     events: list[tuple[StorageKey, int, set[int], int]], loser: int
 ) -> None:
-    sides = Sides(limits=Limits(exchange_interval_ms=3_000))
+    cluster = unlinked(limits=Limits(exchange_interval_ms=3_000))
     # Each write is on at least two replicas, as w = 2 guarantees.
     safe = [(k, c, reach | {1 + c % 3}, ms) for k, c, reach, ms in events]
-    play(sides, safe)
-    before = {key: sync(sides[1].state(key), sides[2].state(key)) for key in KEYS}
-    before = {key: sync(state, sides[3].state(key)) for key, state in before.items()}
-    sides[loser].lose(0)
+    play(cluster, safe)
+    before = {key: sync(cluster[1].record(key), cluster[2].record(key)) for key in KEYS}
+    before = {key: sync(state, cluster[3].record(key)) for key, state in before.items()}
+    lose(cluster[loser], 0)
     for a, b in ((1, 2), (1, 3), (2, 3)):
-        sides.link(a, b)
-    sides.run(120)
-    assert all(side.proofs.is_whole for side in sides.sides.values())
+        cluster.connect(a, b)
+    run(cluster, 120)
+    assert all(host.replica.proofs.is_whole for host in cluster.hosts.values())
     for key, expected in before.items():
-        for side in sides.sides.values():
-            state = side.state(key)
+        for host in cluster.hosts.values():
+            state = host.record(key)
             for each in expected.versions:
                 assert find(state, each.dot) is not None
             assert all(covers(expected.context, each.dot) for each in state.versions)

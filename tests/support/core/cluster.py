@@ -125,6 +125,8 @@ class Cluster:
         """Called after each turn of a node."""
         self.results: dict[int, Any] = {}
         """The responses that the client has received, by request id."""
+        self.pages: list[Any] = []
+        """The responses to the client's scans, oldest first."""
         self.scans: deque[tuple[int, Scan]] = deque()
         """The store scans that the nodes are waiting for."""
         self.decided: dict[int, Topology] = {}
@@ -197,7 +199,7 @@ class Cluster:
         self.turn(to, ClientOps(SESSION, gets, writes))
 
     def run(self, request: ClientGet | ClientWrite, *, to: int | None = None) -> Any:
-        """Send a request and deliver all messages. Return the response, or None if it is pending."""
+        """Send a request and deliver all messages. Return the response, if there is one yet."""
         self.send(request, to=to)
         self.deliver()
         return self.results.get(request.id)
@@ -231,6 +233,10 @@ class Cluster:
             self.turn(receiver, BackgroundResponses(sender, [message]))
         else:
             self.turn(receiver, *as_events(sender, [message]))
+
+    def messages(self, kind: Any) -> list[Any]:
+        """Return the messages of one type that have been sent."""
+        return [each.message for each in self.sent if isinstance(each.message, kind)]
 
     def hold(self, selector: Selector) -> None:
         """Delay the selected messages until `release`."""
@@ -292,7 +298,7 @@ class Cluster:
         host = self[number]
         turn = host.turn(*events, now=self.now, wall_ms=self.wall_ms)
         self._post(number, turn.out.peers, turn.out.clients)
-        self.results.update((page.id, page) for _, page in turn.out.pages)
+        self.pages += [page for _, page in turn.out.pages]
         self.scans += [(number, scan) for scan in turn.out.scans]
         self.on_turn(number, turn)
         if number in self._unsynced:

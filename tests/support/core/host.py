@@ -45,7 +45,7 @@ class Host:
         topology: Topology,
         limits: Limits = LIMITS,
         *,
-        actor: int,
+        actor: int = 1,
         job_failures: JobFailures | None = None,
     ) -> None:
         self.number = number
@@ -112,6 +112,14 @@ class Host:
     def stored(self, family: Family = Family.RECORDS) -> Space:
         """Return the contents of a column family, sorted by key."""
         return self.engine.spaces.families[family]
+
+    def contents(self) -> dict[tuple[Family, bytes], bytes]:
+        """Return a copy of the whole store."""
+        return {(each, key): data for each in Family for key, data in self.stored(each).items()}
+
+    def damage(self, key: StorageKey = KEY) -> None:
+        """Corrupt the last byte of a stored record."""
+        self.stored()[key] = self.stored()[key][:-1] + b"?"
 
     def record(self, key: StorageKey = KEY) -> Record:
         """Return the stored record of a key, or the empty record."""

@@ -11,6 +11,7 @@ from kvnode.core.antientropy.exchange import shared
 from kvnode.core.antientropy.responder import Holdings
 from kvnode.core.background_messages import KeysResponse, RootsRequest, RootsResponse
 from kvnode.core.batch import Family
+from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, ReplicaWrite, WriteKind
 from kvnode.core.reaping.reap_proof import ReapProof
@@ -22,8 +23,15 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.paxos_note import NO_BALLOT, ballot_of, make_ballot
 from kvnode.core.writes.put import Delete, Put
 from kvproto.conditional import Action, Condition, Verdict
-from tests.support.repairing_cluster import RepairingCluster
-from tests.unit.core.builders import SECOND_US, topology
+from tests.support.core.cluster import nothing
+from tests.support.core.conditional import (
+    PARTITION,
+    attempt,
+    call,
+    conditional_cluster,
+    naming_epoch,
+)
+from tests.unit.core.builders import KEY, SECOND_US, topology
 
 READ, PUT, DELETE, ADD = Action
 SWEEP_S, REAPING_S = 10, 100
@@ -130,11 +138,22 @@ def test_stored_closed_is_dropped_if_a_crash_lost_the_start_of_a_new_term():
 # ---- whole nodes ---------------------------------------------------------------------------------
 
 
+def marks_of(cluster, number):
+    return cluster[number].replica.marks.of(PARTITION)
+
+
+def remains(cluster):
+    """Return the families in which any node stores anything about the key."""
+    return [
+        family for host in cluster.hosts.values() for family, name in host.contents() if KEY in name
+    ]
+
+
 def take_and_release(cluster):
     """Write the key and delete it. Return the tombstone."""
-    cluster.call(PUT, Condition.ABSENT, b"holder")
-    assert cluster.call(DELETE, Condition.PRESENT).verdict is Verdict.WON
-    return cluster.record(cluster.replicas[0]).versions[0]
+    call(cluster, PUT, Condition.ABSENT, b"holder")
+    assert call(cluster, DELETE, Condition.PRESENT).verdict is Verdict.WON
+    return cluster[cluster.replicas()[0]].record().versions[0]
 
 
 @pytest.mark.parametrize(
@@ -143,21 +162,21 @@ def take_and_release(cluster):
     ids=["only replica", "three replicas", "different n"],
 )
 def test_released_lock_leaves_nothing_and_versions_continue_above_it(nodes, keyspaces):
-    cluster = RepairingCluster(nodes, keyspaces=keyspaces)
+    cluster = conditional_cluster(nodes, keyspaces=keyspaces, jobs=JobName)
     released = take_and_release(cluster)
-    cluster.run_for(REAPING_S)
-    assert not any(map(cluster.remains, cluster.nodes))
-    for node in cluster.replicas:
-        assert cluster.marks(node).closed >= ballot_of(released)
-        assert cluster.marks(node).reaped >= released.timestamp
-    assert cluster.call(PUT, Condition.ABSENT, b"next").version > released.timestamp
+    cluster.advance(REAPING_S)
+    assert not remains(cluster)
+    for node in cluster.replicas():
+        assert marks_of(cluster, node).closed >= ballot_of(released)
+        assert marks_of(cluster, node).reaped >= released.timestamp
+    assert call(cluster, PUT, Condition.ABSENT, b"next").version > released.timestamp
 
 
 def test_expired_lease_is_purged():
-    cluster = RepairingCluster()
-    cluster.call(PUT, Condition.ABSENT, b"holder", ttl_ms=1_000)
-    cluster.run_for(REAPING_S)
-    assert not any(map(cluster.remains, cluster.nodes))
+    cluster = conditional_cluster(jobs=JobName)
+    call(cluster, PUT, Condition.ABSENT, b"holder", ttl_ms=1_000)
+    cluster.advance(REAPING_S)
+    assert not remains(cluster)
 
 
 def is_comparison(sender, receiver, message):
@@ -166,28 +185,28 @@ def is_comparison(sender, receiver, message):
 
 
 def test_tombstone_waits_for_closed_and_is_purged_once_that_has_risen():
-    cluster = RepairingCluster()
+    cluster = conditional_cluster(jobs=JobName)
     released = take_and_release(cluster)
     cluster.drops = is_comparison
-    cluster.run_for(REAPING_S)
-    first = cluster.replicas[0]
-    reaper = cluster.nodes[first].background.reaper
-    blockers = reaper.proof.obstacles(cluster.key, cluster.record(first))
+    cluster.advance(REAPING_S)
+    first = cluster.replicas()[0]
+    reaper = cluster[first].background.reaper
+    blockers = reaper.proof.obstacles(KEY, cluster[first].record())
     assert [each[1:] for each in blockers] == [(True, True, (), ballot_of(released))] * 3
     assert reaper.tombstones == 1
-    cluster.drops = lambda *_: False
-    cluster.run_for(5 * SWEEP_S)
-    assert not any(map(cluster.remains, cluster.nodes))
+    cluster.drops = nothing
+    cluster.advance(5 * SWEEP_S)
+    assert not remains(cluster)
     assert reaper.tombstones == 0
 
 
 def test_plain_tombstone_does_not_wait_for_closed():
-    cluster = RepairingCluster()
+    cluster = conditional_cluster(jobs=JobName)
     cluster.drops = is_comparison
-    cluster.run(cluster.write(Put(b"value")))
-    cluster.run(cluster.write(Delete()))
-    cluster.run_for(REAPING_S)
-    assert not any(map(cluster.remains, cluster.nodes))
+    cluster.run(cluster.write_request(Put(b"value")))
+    cluster.run(cluster.write_request(Delete()))
+    cluster.advance(REAPING_S)
+    assert not remains(cluster)
 
 
 @pytest.mark.parametrize("closes", [True, False])
@@ -195,8 +214,8 @@ def test_failed_proposal_revives_a_purged_key_only_if_no_ballot_is_closed(closes
     if not closes:
         monkeypatch.setattr(ReapProof, "has_closed", lambda *_: True)
         monkeypatch.setattr(PaxosMarks, "raise_closed", lambda *_: None)
-    cluster, proposals = RepairingCluster(), []
-    first, second, _ = cluster.replicas
+    cluster, proposals = conditional_cluster(jobs=JobName), []
+    first, second, _ = cluster.replicas()
 
     def hold_back(sender, receiver, message):
         is_accept = isinstance(message, ReplicaWrite) and message.kind is WriteKind.PROPOSAL
@@ -205,83 +224,85 @@ def test_failed_proposal_revives_a_purged_key_only_if_no_ballot_is_closed(closes
 
     # The proposer loses its disk before any ACCEPT arrives, so no node clock has the proposal.
     cluster.drops = hold_back
-    cluster.send(cluster.attempt(PUT, Condition.ABSENT, b"failed"))
-    cluster.settle()
-    cluster.wipe(first)
-    cluster.drops = lambda *_: False
+    cluster.send(attempt(cluster, PUT, Condition.ABSENT, b"failed"))
+    cluster.deliver()
+    cluster.restart(first, is_wiped=True, is_connected=False)
+    cluster.drops = nothing
     cluster.connect(first)
-    cluster.install(cluster.naming())
-    cluster.run_for(1)
+    cluster.install(naming_epoch(cluster))
+    cluster.advance(1)
     take_and_release(cluster)
-    cluster.run_for(REAPING_S)
-    assert not cluster.record(second).versions
+    cluster.advance(REAPING_S)
+    assert not cluster[second].record().versions
     deadline = Instant(cluster.now + SECOND_US)
-    cluster.deliver(
+    cluster.receive(
         first, second, proposals[0]._replace(kind=WriteKind.REPAIR, deadline_us=deadline)
     )
-    assert bool(cluster.record(second).versions) is not closes
+    assert bool(cluster[second].record().versions) is not closes
 
 
 def test_incomplete_exchange_closes_nothing():
-    cluster = RepairingCluster()
-    last = cluster.replicas[-1]
+    cluster = conditional_cluster(jobs=JobName)
+    last = cluster.replicas()[-1]
     cluster.drops = lambda sender, receiver, message: (
         isinstance(message, KeysResponse)
         or (isinstance(message, ReplicaWrite) and receiver == last)
     )
-    cluster.call(PUT, Condition.ABSENT, b"value")
-    cluster.run_for(3 * SWEEP_S)
-    assert {cluster.marks(node).closed for node in cluster.nodes} == {NO_BALLOT}
+    call(cluster, PUT, Condition.ABSENT, b"value")
+    cluster.advance(3 * SWEEP_S)
+    assert {marks_of(cluster, node).closed for node in cluster.hosts} == {NO_BALLOT}
 
 
 def test_replica_with_a_full_disk_stores_no_marks_for_its_peers():
-    cluster = RepairingCluster()
+    cluster = conditional_cluster(jobs=JobName)
     take_and_release(cluster)
-    cluster.nodes[3].replica.note_disk_space(is_full=True, is_exhausted=True)
-    before = dict(cluster.stores[3])
-    cluster.run_for(3 * SWEEP_S)
-    assert cluster.marks(3).closed == NO_BALLOT
-    assert cluster.stores[3] == before
+    cluster[3].replica.note_disk_space(is_full=True, is_exhausted=True)
+    before = cluster[3].contents()
+    cluster.advance(3 * SWEEP_S)
+    assert marks_of(cluster, 3).closed == NO_BALLOT
+    assert cluster[3].contents() == before
 
 
 def test_wiped_replica_receives_the_marks_with_its_proof():
-    cluster = RepairingCluster()
+    cluster = conditional_cluster(jobs=JobName)
     take_and_release(cluster)
-    cluster.run_for(REAPING_S)
-    first = cluster.replicas[0]
-    before = cluster.marks(first)
-    cluster.wipe(first)
-    cluster.connect(first)
-    cluster.run_for(0.5)
-    assert cluster.nodes[first].replica.is_proven
-    assert cluster.marks(first) == before
+    cluster.advance(REAPING_S)
+    first = cluster.replicas()[0]
+    before = marks_of(cluster, first)
+    cluster.restart(first, is_wiped=True)
+    cluster.advance(0.5)
+    assert cluster[first].replica.is_proven
+    assert marks_of(cluster, first) == before
 
 
 def test_reports_leave_only_once_they_are_durable():
-    cluster = RepairingCluster()
-    cluster.run_for(SWEEP_S)
-    roots = [each for each in cluster.sent if isinstance(each[2], RootsRequest | RootsResponse)]
-    reports = {(type(one), held) for *_, one, held in roots if any(row.paxos for row in one[1])}
-    assert reports == {(RootsRequest, True), (RootsResponse, True)}
+    cluster = conditional_cluster(jobs=JobName)
+    turns = []
+    cluster.on_turn = lambda _, turn: turns.append(turn)
+    cluster.advance(SWEEP_S)
+    roots = cluster.messages(RootsRequest | RootsResponse)
+    reports = [one for one in roots if any(row.paxos for row in one[1])]
+    assert {*map(type, reports)} == {RootsRequest, RootsResponse}
+    assert not any(
+        one in reports for turn in turns for box in turn.out.peers.values() for one in box
+    )
 
 
 def test_cluster_without_conditional_writes_sends_and_stores_no_marks():
-    cluster = RepairingCluster(is_enabled=False)
-    cluster.run(cluster.write(Put(b"value")))
-    cluster.run_for(2 * SWEEP_S)
+    cluster = conditional_cluster(is_enabled=False, jobs=JobName)
+    cluster.run(cluster.write_request(Put(b"value")))
+    cluster.advance(2 * SWEEP_S)
     roots = [each[2] for each in cluster.sent if isinstance(each[2], RootsRequest | RootsResponse)]
     assert roots
     assert not any(row.paxos for message in roots for row in message[1])
-    names = [
-        name for store in cluster.stores.values() for family, name in store if family is Family.META
-    ]
+    names = [name for host in cluster.hosts.values() for name in host.stored(Family.META)]
     assert not [name for name in names if name.startswith((b"paxos", b"fences"))]
 
 
 def test_lock_that_is_written_without_pause_does_not_keep_ballots_open():
     """The last replica is always one write behind, so no two listings ever find the key equal."""
-    cluster = RepairingCluster()
-    first, _, last = cluster.replicas
+    cluster = conditional_cluster(jobs=JobName)
+    first, _, last = cluster.replicas()
     is_writing = False
 
     def write_before_each_message(sender, receiver, message):
@@ -293,7 +314,7 @@ def test_lock_that_is_written_without_pause_does_not_keep_ballots_open():
             scans = [*cluster.scans]
             cluster.network.clear()
             cluster.scans.clear()
-            assert cluster.call(ADD, amount=1, is_exclusive=True).verdict is Verdict.WON
+            assert call(cluster, ADD, amount=1, is_exclusive=True).verdict is Verdict.WON
             cluster.network += waiting
             cluster.scans += scans
             is_writing = False
@@ -302,9 +323,9 @@ def test_lock_that_is_written_without_pause_does_not_keep_ballots_open():
     def is_about_key(message):
         return isinstance(message, KeysResponse | ReplicaWrite | RootsResponse)
 
-    cluster.call(ADD, amount=1)
-    ballot = ballot_of(cluster.record(first).versions[0])
+    call(cluster, ADD, amount=1)
+    ballot = ballot_of(cluster[first].record().versions[0])
     cluster.drops = write_before_each_message
-    cluster.run_for(3 * SWEEP_S)
-    assert int(cluster.record(first).versions[0].value) > 20
-    assert [cluster.marks(node).closed for node in cluster.replicas] == [ballot] * 3
+    cluster.advance(3 * SWEEP_S)
+    assert int(cluster[first].record().versions[0].value) > 20
+    assert [marks_of(cluster, node).closed for node in cluster.replicas()] == [ballot] * 3

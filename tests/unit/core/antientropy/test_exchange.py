@@ -15,56 +15,47 @@ from kvnode.core.antientropy.exchange import (
 from kvnode.core.antientropy.streaming import SLICE
 from kvnode.core.background_messages import KeysRequest
 from kvnode.core.batch import WriteBatch
-from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import Instant, Outbox, PeerMessage, ReplicaWrite
+from kvnode.core.keys import Partition
+from kvnode.core.messages import PeerMessage, ReplicaWrite
 from kvnode.core.replica.hash_trees import LEAVES
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record
-from tests.support.sides import Side, Sides, keys_of, three_owners
+from tests.support.core.cluster import Cluster, nothing
+from tests.support.core.exchanges import (
+    SWEEP_S,
+    assert_equal,
+    fill,
+    keys_of,
+    lose,
+    of,
+    overwrite,
+    plant,
+    run,
+    three_owners,
+    traffic,
+    unlinked,
+)
+from tests.support.core.host import Host
 from tests.unit.core.builders import context, dot, record, tombstone, version
 
 P = Partition(0)
 GRACE_S = 1.0
-SWEEP_S = 10.0
 
 
-def pair(limits: Limits | None = None) -> tuple[Sides, Side, Side]:
-    sides = Sides(three_owners(nodes=2), limits)
-    sides.link(1, 2)
-    return sides, sides[1], sides[2]
+def pair(limits: Limits | None = None) -> tuple[Cluster, Host, Host]:
+    cluster = unlinked(three_owners(nodes=2), limits)
+    cluster.connect(1, 2)
+    return cluster, cluster[1], cluster[2]
 
 
-def of(key: StorageKey, *names: str, **more: object) -> Record:
-    seen = more.get("seen")
-    assert seen is None or hasattr(seen, "vector")
-    return record(*(version(name, key=key) for name in names), seen=seen)  # type: ignore[arg-type]
-
-
-def fill(keys: list[StorageKey], *sides: Side) -> None:
-    """Store the same version of each key on the given nodes, with a distinct dot per key."""
-    for at, key in enumerate(keys):
-        for side in sides:
-            side.hold(key, of(key, f"a{at + 1}"))
-
-
-def assert_equal(*sides: Side) -> None:
-    first, *others = sides
-    for other in others:
-        assert other.records.keys() == first.records.keys()
-        assert all(other.state(key) == first.state(key) for key in first.records)
-        for partition in map(Partition, range(2)):
-            assert other.trees.root(partition, 1) == first.trees.root(partition, 1)
-            assert other.node_clock.report(partition) == first.node_clock.report(partition)
-
-
-def settle(sides: Sides, seconds: float = 3 * SWEEP_S) -> None:
-    sides.run(seconds)
-    for side in sides.sides.values():
+def settle(cluster: Cluster, seconds: float = 3 * SWEEP_S) -> None:
+    run(cluster, seconds)
+    for host in cluster.hosts.values():
         assert (
-            side.schedule.exchanges.in_flight
-            == side.repairer.in_flight
-            == side.answers.in_flight
+            host.background.schedule.exchanges.in_flight
+            == host.background.schedule.repairer.in_flight
+            == host.background.responder.in_flight
             == 0
         )
 
@@ -103,103 +94,109 @@ DIFFERENCES: dict[str, tuple[Record, Record, Record]] = {
 @pytest.mark.parametrize("what", DIFFERENCES)
 def test_every_kind_of_difference_is_repaired_in_both_directions(what: str, swapped: bool) -> None:
     left, right, expected = DIFFERENCES[what]
-    sides, one, two = pair()
-    for side, state in zip((two, one) if swapped else (one, two), (left, right), strict=True):
-        side.hold(K, state)
-    settle(sides)
-    assert one.state(K) == expected
+    cluster, one, two = pair()
+    for host, state in zip((two, one) if swapped else (one, two), (left, right), strict=True):
+        plant(host, K, state)
+    settle(cluster)
+    assert one.record(K) == expected
     assert_equal(one, two)
-    assert (one.schedule.progress.differing, one.schedule.progress.repaired) == (1, 1)
+    assert (
+        one.background.schedule.progress.differing,
+        one.background.schedule.progress.repaired,
+    ) == (1, 1)
 
 
 @pytest.mark.parametrize("reaper", [1, 2])
 def test_tombstone_reaped_on_one_replica_is_removed_from_the_other(reaper: int) -> None:
     """A replica that has seen a dot but no longer stores it shows that it was superseded."""
-    sides, one, two = pair()
-    for side in (one, two):
-        side.hold(K, record(tombstone("a2", key=K), seen=context("a2")))
-        side.node_clock.add(P, dot("a1"))
-    sides[reaper].keep(K, EMPTY)
-    settle(sides)
-    assert one.records == two.records == {}
+    cluster, one, two = pair()
+    for host in (one, two):
+        plant(host, K, record(tombstone("a2", key=K), seen=context("a2")))
+        host.replica.node_clock.add(P, dot("a1"))
+    overwrite(cluster[reaper], K, EMPTY)
+    settle(cluster)
+    assert one.stored() == two.stored() == {}
     assert_equal(one, two)
 
 
 def test_version_that_the_peer_never_saw_is_not_treated_as_reaped() -> None:
-    sides, one, two = pair()
-    one.hold(K, of(K, "a1"))
-    one.node_clock.add(P, dot("b7"))
-    two.node_clock.add(P, dot("b7"))
-    settle(sides)
-    assert two.state(K) == of(K, "a1")
+    cluster, one, two = pair()
+    plant(one, K, of(K, "a1"))
+    one.replica.node_clock.add(P, dot("b7"))
+    two.replica.node_clock.add(P, dot("b7"))
+    settle(cluster)
+    assert two.record(K) == of(K, "a1")
 
 
 def test_sibling_pruned_on_one_replica_is_removed_from_the_other() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     both = record(version("a1", key=K), version("b1", key=K), seen=context("a1", "b1"))
-    one.hold(K, both)
-    two.hold(K, both)
-    two.keep(K, of(K, "b1", seen=context("a1", "b1")))
-    settle(sides)
-    assert one.state(K) == two.state(K) == of(K, "b1", seen=context("a1", "b1"))
+    plant(one, K, both)
+    plant(two, K, both)
+    overwrite(two, K, of(K, "b1", seen=context("a1", "b1")))
+    settle(cluster)
+    assert one.record(K) == two.record(K) == of(K, "b1", seen=context("a1", "b1"))
 
 
 def test_differences_across_many_pages_are_all_repaired() -> None:
-    sides, one, two = pair(Limits(exchange_keys_per_s=100_000))
+    cluster, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 3 * PAGE)
     for at, key in enumerate(keys):
         if at % 3:
-            one.hold(key, of(key, f"a{at + 1}"))
+            plant(one, key, of(key, f"a{at + 1}"))
         if at % 2:
-            two.hold(key, of(key, f"b{at + 1}"))
-    settle(sides, 60)
+            plant(two, key, of(key, f"b{at + 1}"))
+    settle(cluster, 60)
     assert_equal(one, two)
-    assert one.records.keys() == {key for at, key in enumerate(keys) if at % 3 or at % 2}
+    assert one.stored().keys() == {key for at, key in enumerate(keys) if at % 3 or at % 2}
 
 
 def test_no_further_repairs_happen_after_one_complete_exchange() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     fill(keys_of(0, 20), one)
-    settle(sides, SWEEP_S)
-    writes, exchanges = one.writes + two.writes, one.schedule.progress.exchanges
-    settle(sides, 10 * SWEEP_S)
-    assert (one.writes + two.writes, one.schedule.progress.exchanges) == (writes, exchanges)
+    settle(cluster, SWEEP_S)
+    writes, exchanges = cluster.messages(ReplicaWrite), one.background.schedule.progress.exchanges
+    settle(cluster, 10 * SWEEP_S)
+    assert (cluster.messages(ReplicaWrite), one.background.schedule.progress.exchanges) == (
+        writes,
+        exchanges,
+    )
 
 
 # ---- node clocks ---------------------------------------------------------------------------------
 
 
 def test_exchange_closes_node_clock_gap_left_by_a_superseded_version() -> None:
-    sides, one, two = pair()
-    one.hold(K, of(K, "a1"))
-    one.hold(K, of(K, "a2"))
-    two.hold(K, of(K, "a2"))
-    assert two.node_clock.floor(P, 1) == 0
-    settle(sides)
-    assert two.node_clock.floor(P, 1) == 2
+    cluster, one, two = pair()
+    plant(one, K, of(K, "a1"))
+    plant(one, K, of(K, "a2"))
+    plant(two, K, of(K, "a2"))
+    assert two.replica.node_clock.floor(P, 1) == 0
+    settle(cluster)
+    assert two.replica.node_clock.floor(P, 1) == 2
     assert_equal(one, two)
     # The records were equal, so no hash tree was traversed.
-    assert one.schedule.progress.exchanges == 0
+    assert one.background.schedule.progress.exchanges == 0
 
 
 def test_dots_seen_after_the_exchange_began_are_not_merged_into_the_node_clock() -> None:
     """Otherwise a write that is still in flight could be mistaken for a superseded one."""
-    sides, one, two = pair()
+    cluster, one, two = pair()
     late = next(key for key in keys_of(0, 2) if key != K)
-    one.hold(K, of(K, "a1"))
+    plant(one, K, of(K, "a1"))
 
     def write(_source: int, _target: int, message: object) -> bool:
-        if isinstance(message, ReplicaWrite) and not two.records:
-            two.hold(late, of(late, "c1"))
+        if isinstance(message, ReplicaWrite) and not two.stored():
+            plant(two, late, of(late, "c1"))
         return False
 
-    sides.lost = write
-    sides.run(2 * GRACE_S + 2)
-    assert one.schedule.progress.line(2, P).completed == 1
-    assert two.node_clock.floor(P, 3) == 1
-    assert one.state(late) == EMPTY
-    assert one.node_clock.floor(P, 3) == 0
-    settle(sides)
+    cluster.drops = write
+    run(cluster, 2 * GRACE_S + 2)
+    assert one.background.schedule.progress.line(2, P).completed == 1
+    assert two.replica.node_clock.floor(P, 3) == 1
+    assert one.record(late) == EMPTY
+    assert one.replica.node_clock.floor(P, 3) == 0
+    settle(cluster)
     assert_equal(one, two)
 
 
@@ -207,47 +204,47 @@ def test_dots_seen_after_the_exchange_began_are_not_merged_into_the_node_clock()
 
 
 def test_write_in_flight_is_not_repaired() -> None:
-    sides, one, two = pair()
-    one.hold(K, of(K, "a1"))
-    sides.run(2.5)  # The exchange has started and is waiting out the grace period.
-    assert one.schedule.exchanges.in_flight == 1
-    two.hold(K, of(K, "a1"))
-    settle(sides)
-    assert one.writes == two.writes == 0
-    assert one.schedule.progress.repaired == 0
+    cluster, one, two = pair()
+    plant(one, K, of(K, "a1"))
+    run(cluster, 2.5)  # The exchange has started and is waiting out the grace period.
+    assert one.background.schedule.exchanges.in_flight == 1
+    plant(two, K, of(K, "a1"))
+    settle(cluster)
+    assert not cluster.messages(ReplicaWrite)
+    assert one.background.schedule.progress.repaired == 0
     assert_equal(one, two)
 
 
 def test_constantly_changing_key_is_repaired_last_and_the_exchange_completes() -> None:
-    sides, one, two = pair()
-    one.node_clock.add(P, dot("z9"))
-    one.hold(K, of(K, "a1"))
+    cluster, one, two = pair()
+    one.replica.node_clock.add(P, dot("z9"))
+    plant(one, K, of(K, "a1"))
     counter = iter(range(2, 100_000))
 
-    def write() -> None:
+    def write(*_: object) -> None:
         name = f"a{next(counter)}"
-        one.hold(K, of(K, name))
+        plant(one, K, of(K, name))
 
-    sides.on_turn = write
-    sides.run(5)
-    assert one.writes == two.writes == 0
-    sides.run(SWEEP_S - 5)
-    line = one.schedule.progress.line(2, P)
+    cluster.on_turn = write
+    run(cluster, 5)
+    assert not cluster.messages(ReplicaWrite)
+    run(cluster, SWEEP_S - 5)
+    line = one.background.schedule.progress.line(2, P)
     assert (line.completed, line.broken_off) == (1, 0)
-    assert two.state(K).versions[0].dot > dot("a1")
-    assert two.node_clock.has_seen(P, dot("z9"))
-    sides.on_turn = lambda: None
-    settle(sides)
+    assert two.record(K).versions[0].dot > dot("a1")
+    assert two.replica.node_clock.has_seen(P, dot("z9"))
+    cluster.on_turn = lambda *_: None
+    settle(cluster)
     assert_equal(one, two)
 
 
 def test_key_that_stops_changing_is_repaired_in_the_same_exchange() -> None:
-    sides, one, two = pair()
-    one.hold(K, of(K, "a1"))
-    sides.run(2.5)
-    one.hold(K, of(K, "a2"))  # between the first and the second comparison
-    sides.run(SWEEP_S / 2)
-    assert one.schedule.progress.line(2, P).completed == 1
+    cluster, one, two = pair()
+    plant(one, K, of(K, "a1"))
+    run(cluster, 2.5)
+    plant(one, K, of(K, "a2"))  # between the first and the second comparison
+    run(cluster, SWEEP_S / 2)
+    assert one.background.schedule.progress.line(2, P).completed == 1
     assert_equal(one, two)
 
 
@@ -255,126 +252,125 @@ def test_key_that_stops_changing_is_repaired_in_the_same_exchange() -> None:
 
 
 def test_equal_partitions_cost_one_request_and_no_tree_traversal() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     fill(keys_of(0, 50) + keys_of(1, 50), one, two)
-    sides.run(5)
-    assert sides.asked == {"RootsRequest": 1, "RootsResponse": 1}
+    run(cluster, 5)
+    assert traffic(cluster) == {"RootsRequest": 1, "RootsResponse": 1}
 
 
 def test_one_difference_among_thousands_costs_one_request_per_tree_level() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     keys = keys_of(0, 4_000)
     fill(keys, one, two)
-    two.hold(keys[1_234], of(keys[1_234], "b1"))
-    sides.run(5)
+    plant(two, keys[1_234], of(keys[1_234], "b1"))
+    run(cluster, 5)
     assert_equal(one, two)
     # The requests are: roots, groups, leaves, the keys twice, and then the repair.
-    assert sides.asked["HashesRequest"] == 2
-    assert sides.asked["KeysRequest"] == 2
-    assert sides.asked["ReplicaWrite"] == 1
-    assert sides.asked["RootsRequest"] == 1
+    assert traffic(cluster)["HashesRequest"] == 2
+    assert traffic(cluster)["KeysRequest"] == 2
+    assert traffic(cluster)["ReplicaWrite"] == 1
+    assert traffic(cluster)["RootsRequest"] == 1
 
 
 def test_request_count_is_bounded_by_differences_times_tree_depth() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     keys = keys_of(0, 4_000)
     fill(keys, one, two)
     changed = keys[::400]
     for at, key in enumerate(changed):
-        two.hold(key, of(key, f"b{at + 1}"))
-    sides.run(40)
+        plant(two, key, of(key, f"b{at + 1}"))
+    run(cluster, 40)
     assert_equal(one, two)
-    assert sides.asked["HashesRequest"] == 2
-    assert sides.asked["KeysRequest"] <= 2 * len(changed)
+    assert traffic(cluster)["HashesRequest"] == 2
+    assert traffic(cluster)["KeysRequest"] <= 2 * len(changed)
 
 
 def test_differences_across_a_partition_share_one_grace_period() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     keys = keys_of(0, 2_000)
     fill(keys, one, two)
     for at, key in enumerate(keys[::20]):
-        two.hold(key, of(key, f"b{at + 1}"))
-    sides.run(2 + GRACE_S + 1)  # The first round starts after two seconds.
-    assert one.schedule.progress.repaired == 100
+        plant(two, key, of(key, f"b{at + 1}"))
+    run(cluster, 2 + GRACE_S + 1)  # The first round starts after two seconds.
+    assert one.background.schedule.progress.repaired == 100
     assert_equal(one, two)
 
 
 @pytest.mark.slow
 def test_more_differences_than_fit_in_one_grace_period_are_all_repaired() -> None:
-    sides, one, two = pair(Limits(exchange_keys_per_s=100_000))
+    cluster, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 3_000)
     fill(keys, one, two)
     for at, key in enumerate(keys[::2]):
-        two.hold(key, of(key, f"b{at + 1}"))
-    sides.run(2 + 4 * (GRACE_S + 1))
-    assert one.schedule.progress.repaired == 1_500
+        plant(two, key, of(key, f"b{at + 1}"))
+    run(cluster, 2 + 4 * (GRACE_S + 1))
+    assert one.background.schedule.progress.repaired == 1_500
     assert_equal(one, two)
 
 
 def test_lost_partition_is_streamed_in_slices_of_whole_records() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     keys = keys_of(0, 2 * SLICE + 1)
     fill(keys, one, two)
-    one.lose(P)
-    sides.run(4)  # The first round starts after two seconds.
+    lose(one, P)
+    run(cluster, 4)  # The first round starts after two seconds.
     assert_equal(one, two)
-    assert one.proofs.is_whole
-    assert sides.asked["KeysRequest"] == 3
-    assert sides.asked["ReplicaRead"] == 0
+    assert one.replica.proofs.is_whole
+    assert traffic(cluster)["KeysRequest"] == 3
+    assert traffic(cluster)["ReplicaRead"] == 0
 
 
 def test_interrupted_streaming_resumes_with_the_missing_records() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     keys = keys_of(0, 4 * SLICE)
     fill(keys, one, two)
-    one.lose(P)
-    sides.lost = lambda *_: one.schedule.exchanges.copies.records >= 2 * SLICE
-    sides.run(4)
-    before = one.schedule.exchanges.copies.records
+    lose(one, P)
+    cluster.drops = lambda *_: one.background.schedule.exchanges.copies.records >= 2 * SLICE
+    run(cluster, 4)
+    before = one.background.schedule.exchanges.copies.records
     assert 2 * SLICE <= before < 4 * SLICE
-    sides.lost = lambda *_: False
-    sides.part(1, 2)
-    sides.link(1, 2)
-    sides.run(10)
+    cluster.drops = nothing
+    cluster.disconnect(1, 2)
+    cluster.connect(1, 2)
+    run(cluster, 10)
     assert_equal(one, two)
     # Received records are not resent, except in the leaf where streaming stopped.
-    assert one.schedule.exchanges.copies.records <= 4 * SLICE + PAGE
+    assert one.background.schedule.exchanges.copies.records <= 4 * SLICE + PAGE
 
 
 def test_unproven_replica_missing_few_keys_is_repaired_without_streaming() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     keys = keys_of(0, 1_000)
     fill(keys, one, two)
     for key in keys[::50]:
-        one.keep(key, EMPTY)
-    one.node_clock.drop(P)
-    one.proofs.mark_unproven([P])
-    sides.run(10)
+        overwrite(one, key, EMPTY)
+    one.replica.node_clock.drop(P)
+    one.replica.proofs.mark_unproven([P])
+    run(cluster, 10)
     assert_equal(one, two)
-    assert one.schedule.exchanges.copies.records == 0
-    assert one.schedule.progress.repaired == 20
+    assert one.background.schedule.exchanges.copies.records == 0
+    assert one.background.schedule.progress.repaired == 20
 
 
 def test_peer_that_returns_only_fingerprints_is_compared_key_by_key() -> None:
     """A 0.1 node ignores the flag that requests whole records."""
-    sides, one, two = pair(Limits(exchange_keys_per_s=100_000))
+    cluster, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 300)
     fill(keys, one, two)
-    one.keep(keys[0], of(keys[0], "a1"))
-    take = two.take
+    overwrite(one, keys[0], of(keys[0], "a1"))
+    receive = cluster.receive
 
-    def forgetful(sender: int, message: PeerMessage, now: Instant, out: Outbox) -> None:
-        received = (
-            message._replace(wants_records=False) if isinstance(message, KeysRequest) else message
-        )
-        take(sender, received, now, out)
+    def without_the_flag(sender: int, receiver: int, message: PeerMessage) -> None:
+        if isinstance(message, KeysRequest):
+            message = message._replace(wants_records=False)
+        receive(sender, receiver, message)
 
-    two.take = forgetful  # type: ignore[method-assign]
-    one.lose(P)
-    one.hold(keys[0], of(keys[0], "a1"))
-    sides.run(20)
+    cluster.receive = without_the_flag
+    lose(one, P)
+    plant(one, keys[0], of(keys[0], "a1"))
+    run(cluster, 20)
     assert_equal(one, two)
-    assert one.schedule.exchanges.copies.records == 0
+    assert one.background.schedule.exchanges.copies.records == 0
 
 
 def test_differing_leaf_ranges_merge_across_leaves_empty_on_both_sides() -> None:
@@ -391,15 +387,15 @@ MIXED = (Keyspace(name="default"), Keyspace(name="single", n=1, r=1, w=1))
 
 def test_keys_replicated_by_only_one_node_are_neither_compared_nor_sent() -> None:
     topology = three_owners(*MIXED)
-    sides = Sides(topology)
+    cluster = unlinked(topology)
     first, second, third = topology.owner_numbers[P]
     lone = keys_of(0, 1, "single")[0]
-    sides[first].hold(lone, record(version("a1", key=lone)))
+    plant(cluster[first], lone, record(version("a1", key=lone)))
     for a, b in ((1, 2), (1, 3), (2, 3)):
-        sides.link(a, b)
-    sides.run(30)
-    assert sides[second].records == sides[third].records == {}
-    assert all(side.schedule.progress.exchanges == 0 for side in sides.sides.values())
+        cluster.connect(a, b)
+    run(cluster, 30)
+    assert cluster[second].stored() == cluster[third].stored() == {}
+    assert all(host.background.schedule.progress.exchanges == 0 for host in cluster.hosts.values())
 
 
 def test_node_clock_is_merged_only_from_a_peer_replicating_all_local_keyspaces() -> None:
@@ -431,8 +427,8 @@ def test_node_shares_no_data_with_itself_or_with_a_non_replica() -> None:
     "kind", ["RootsResponse", "HashesResponse", "KeysResponse", "ReplicaWriteReply"]
 )
 def test_lost_response_only_delays_convergence(kind: str) -> None:
-    sides, one, two = pair()
-    one.hold(K, of(K, "a1"))
+    cluster, one, two = pair()
+    plant(one, K, of(K, "a1"))
     left = [1]
 
     def lost(source: int, target: int, message: object) -> bool:
@@ -440,58 +436,58 @@ def test_lost_response_only_delays_convergence(kind: str) -> None:
         left[0] -= hit
         return hit
 
-    sides.lost = lost
-    settle(sides, 6 * SWEEP_S)
+    cluster.drops = lost
+    settle(cluster, 6 * SWEEP_S)
     assert left == [0]
     assert_equal(one, two)
 
 
 def test_losing_the_peer_aborts_the_exchange_without_merging_node_clocks() -> None:
-    sides, one, two = pair()
-    one.hold(K, of(K, "a1"))
-    two.node_clock.add(P, dot("z9"))
-    sides.run(2.5)
-    assert one.schedule.exchanges.in_flight == 1
-    sides.part(1, 2)
-    settle(sides, 30)
-    assert not one.node_clock.has_seen(P, dot("z9"))
-    assert two.records == {}
+    cluster, one, two = pair()
+    plant(one, K, of(K, "a1"))
+    two.replica.node_clock.add(P, dot("z9"))
+    run(cluster, 2.5)
+    assert one.background.schedule.exchanges.in_flight == 1
+    cluster.disconnect(1, 2)
+    settle(cluster, 30)
+    assert not one.replica.node_clock.has_seen(P, dot("z9"))
+    assert two.stored() == {}
 
 
 def test_damaged_record_leaves_the_exchange_incomplete_but_other_keys_are_repaired() -> None:
-    sides, one, two = pair()
+    cluster, one, two = pair()
     bad, good = keys_of(0, 2)
-    one.hold(good, of(good, "a3"))
-    one.hold(bad, of(bad, "a1"))
-    two.hold(bad, of(bad, "a2"))
-    two.damaged.add(bad)
-    settle(sides, SWEEP_S)
-    assert two.state(good) == of(good, "a3")
-    line = one.schedule.progress.line(2, P)
+    plant(one, good, of(good, "a3"))
+    plant(one, bad, of(bad, "a1"))
+    plant(two, bad, of(bad, "a2"))
+    two.damage(bad)
+    settle(cluster, SWEEP_S)
+    assert two.record(good) == of(good, "a3")
+    line = one.background.schedule.progress.line(2, P)
     assert (line.completed, line.repaired) == (0, 1)
 
 
 def test_unknown_hash_trees_are_not_compared_until_rebuilt() -> None:
-    sides, one, two = pair()
-    one.hold(K, of(K, "a1"))
-    two.trees.mark_unknown(P)
-    settle(sides)
-    assert two.records == {}
-    assert one.schedule.progress.line(2, P).refused > 0
-    two.trees.know(P, {}, WriteBatch())
-    settle(sides)
+    cluster, one, two = pair()
+    plant(one, K, of(K, "a1"))
+    two.replica.trees.mark_unknown(P)
+    settle(cluster)
+    assert two.stored() == {}
+    assert one.background.schedule.progress.line(2, P).refused > 0
+    two.replica.trees.know(P, {}, WriteBatch())
+    settle(cluster)
     assert_equal(one, two)
 
 
 def test_exchange_completes_immediately_if_trees_became_equal_after_root_comparison() -> None:
-    side = Sides(three_owners(nodes=2))[1]
-    fill(keys_of(0, 5), side)
-    view = shared(side.topology, 1, 2, P)
+    host = Host(1, three_owners(nodes=2))
+    fill(keys_of(0, 5), host)
+    view = shared(host.replica.topology, 1, 2, P)
     assert view is not None
     tally = ExchangeStats()
-    conversation = exchange(side.trees, view, tally, rechecks=True)
+    conversation = exchange(host.replica.trees, view, tally, rechecks=True)
     assert next(conversation) == FetchHashes(())
     with pytest.raises(StopIteration) as end:
-        conversation.send(tuple(side.trees.groups(P, view.least_n)))
+        conversation.send(tuple(host.replica.trees.groups(P, view.least_n)))
     assert end.value.value is True
     assert (tally.differing, tally.repaired) == (0, 0)

@@ -8,39 +8,26 @@ from kvnode.core.antientropy.responder import ExchangeStart, PeerClocks
 from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, Outbox, PeerMessage, Scan
-from kvnode.core.replica.hash_trees import GROUP_LEAVES, HashTrees
-from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
+from kvnode.core.replica.hash_trees import GROUP_LEAVES
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
+from tests.support.core.exchanges import run, three_owners, unlinked
+from tests.support.core.host import Host
 from tests.support.core.services import TAG, new_ids, tick
-from tests.support.sides import Side, Sides, three_owners
-
-
-def many_partitions() -> Topology:
-    return Topology.initial(
-        cluster_id=b"c" * 16,
-        name="many",
-        partitions=32,
-        members=[
-            Member(id=NodeId(f"n{number}"), number=number, address=f"127.0.0.1:{7000 + number}")
-            for number in (1, 2)
-        ],
-        keyspaces=[Keyspace(name="default")],
-    )
 
 
 class Ended:
     """Node 1's exchange runner, with the result of each exchange that has ended."""
 
     def __init__(self) -> None:
-        topology = many_partitions()
-        side = self.side = Side(1, topology, Limits())
-        holdings = side.holdings._replace(trees=HashTrees(5, {"default": 3}))
+        topology = three_owners(nodes=2, bits=5)
+        host = self.host = Host(1, topology, Limits())
+        holdings = host.background.holdings
         self.complete: dict[Partition, bool] = {}
         self.scans: list[Scan] = []
         self.runs = ExchangeRunner(
             holdings,
-            side.repairer,
+            host.background.schedule.repairer,
             Limits(),
             new_ids(),
             store=lambda *_: True,
@@ -99,7 +86,7 @@ def test_under_client_load_exchanges_run_singly_and_pause_three_times_their_dura
 def in_doubt() -> Ended:
     """Return a runner whose node is a pending replica of all partitions and serves no reads."""
     ended = Ended()
-    ended.side.proofs.mark_unproven(map(Partition, range(32)))
+    ended.host.replica.proofs.mark_unproven(map(Partition, range(32)))
     for name, begun in ended.runs._queue.items():
         ended.runs._queue[name] = begun._replace(unproven_generation=1, may_copy=True)
     return ended
@@ -196,23 +183,23 @@ def test_response_with_wrong_number_of_hashes_aborts_the_exchange() -> None:
 
 
 def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
-    sides = Sides(three_owners(nodes=2))
+    cluster = unlinked(three_owners(nodes=2))
     answers: list[tuple[int, int, PeerMessage]] = []
 
     def twice(source: int, target: int, message: PeerMessage) -> bool:
         if type(message).__name__.endswith("Response"):
             out = Outbox()
-            sides[target].schedule.on_response(9, message, tick(sides.now, out))
+            cluster[target].background.schedule.on_response(9, message, tick(cluster.now, out))
             assert out.peers == out.held_peers == {}
             answers.append((source, target, message))
         return False
 
-    sides.lost = twice
-    sides.link(1, 2)
-    sides.run(5)
+    cluster.drops = twice
+    cluster.connect(1, 2)
+    run(cluster, 5)
     for source, target, message in answers:
         out = Outbox()
-        sides[target].schedule.on_response(source, message, tick(sides.now, out))
+        cluster[target].background.schedule.on_response(source, message, tick(cluster.now, out))
         assert out.peers == out.held_peers == {}
     assert answers
 
@@ -314,7 +301,7 @@ def test_queued_exchange_wakes_the_node_immediately_if_a_slot_is_free() -> None:
 
 def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
-    ended.side.proofs.mark_unproven([Partition(0)])
+    ended.host.replica.proofs.mark_unproven([Partition(0)])
     requests = ended.time(0)
     assert len(requests) == 8
     assert ended.complete == {Partition(0): False}
@@ -323,7 +310,7 @@ def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
 def test_running_exchange_aborts_on_next_response_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
     request = ended.time(0)[0]
-    ended.side.proofs.mark_unproven([Partition(0)])
+    ended.host.replica.proofs.mark_unproven([Partition(0)])
     out = Outbox()
     ended.runs.on_response(2, HashesResponse(request.id, True, tuple(range(32))), Instant(1), out)
     assert ended.complete == {Partition(0): False}

@@ -7,186 +7,164 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvnode.core.antientropy.former_replica import FormerReplica
-from kvnode.core.keys import Partition
-from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
-from tests.support.sides import Sides, keys_of, three_owners
+from kvnode.core.background_messages import RootsResponse
+from kvnode.core.ring.topology import Keyspace, OwnerTerm, Transfer, TransferStage
+from tests.support.core.cluster import Cluster
+from tests.support.core.exchanges import keys_of, overwrite, plant, run
+from tests.support.core.transfer import (
+    AFTER,
+    BEFORE,
+    FILLING,
+    HANDING_OVER,
+    KEYS,
+    A,
+    B,
+    C,
+    D,
+    P,
+    before_transfer,
+    rows,
+)
 from tests.unit.core.builders import dot, record, tombstone, version
 
-P, OTHER = Partition(0), Partition(1)
-A, B, C, D = 1, 2, 3, 4
 
-
-def rows(epoch: int, read: tuple[int, ...], *transfers: Transfer, since: int = 2) -> Topology:
-    """Return one epoch of a cluster in which D replaces A in one partition."""
-    born = three_owners(nodes=4)
-    return replace(
-        born,
-        epoch=epoch,
-        owner_numbers=(read, (A, B, C)),
-        transfers=transfers,
-        terms=(OwnerTerm(P, D, since),) if D in read or transfers else (),
-    )
-
-
-BEFORE = rows(1, (A, B, C))
-FILLING = rows(2, (A, B, C), Transfer(P, (D, B, C), TransferStage.FILLING, since=2))
-HANDING_OVER = rows(3, (D, B, C), Transfer(P, (A, B, C), TransferStage.HANDING_OVER, since=3))
-AFTER = rows(4, (D, B, C))
-KEYS = keys_of(P, 40)
-
-
-def cluster(*linked: int) -> Sides:
-    """Return four nodes, of which the first three store the same records."""
-    sides = Sides(BEFORE)
-    for at, key in enumerate(KEYS):
-        for number in (A, B, C):
-            sides[number].hold(key, record(version(f"a{at + 1}", key=key)))
-    for a in linked:
-        for b in linked:
-            if a < b:
-                sides.link(a, b)
-    return sides
-
-
-def move(sides: Sides) -> None:
+def move(cluster: Cluster) -> None:
     """Run the transfer in which D replaces A."""
-    sides.follow(FILLING)
-    sides.run(5)
-    assert sides[D].proofs.is_proven(P)
-    sides.follow(HANDING_OVER)
-    sides.run(1)
-    assert sides[A].records, "it is written to still"
-    sides.follow(AFTER)
+    cluster.install(FILLING)
+    run(cluster, 5)
+    assert cluster[D].replica.proofs.is_proven(P)
+    cluster.install(HANDING_OVER)
+    run(cluster, 1)
+    assert cluster[A].stored(), "it is written to still"
+    cluster.install(AFTER)
 
 
 def test_node_is_assumed_to_hold_former_partitions_until_it_has_checked() -> None:
     """Otherwise a leaving member could be removed while it has data that no replica has."""
-    sides = cluster()
-    former = FormerReplica(sides[D].holdings, lambda _: None)
+    cluster = before_transfer()
+    former = FormerReplica(cluster[D].background.holdings, lambda _: None)
     assert former.keeps_any
     assert former.keeps_for(A)
-    former.search(sides.now)
+    former.search(cluster.now)
     assert not former.keeps_any
     assert not former.keeps_for(A)
-    sides[D].topology = FILLING
+    cluster[D].replica.follow(FILLING)
     assert former.keeps_any
 
 
 def test_node_reports_data_that_reads_may_miss_during_rebalancing() -> None:
-    sides = cluster()
-    former, reported = FormerReplica(sides[A].holdings, lambda _: None), []
+    cluster = before_transfer()
+    former, reported = FormerReplica(cluster[A].background.holdings, lambda _: None), []
     for topology in (BEFORE, FILLING, HANDING_OVER, AFTER):
-        sides.follow(topology)
-        former.search(sides.now)
+        cluster.install(topology)
+        former.search(cluster.now)
         reported.append(former.holds_unread)
     assert reported == [False, True, True, True]
 
 
 def test_data_is_never_sent_to_a_non_replica() -> None:
-    sides = cluster(A, B, C, D)
-    sides.run(30)
-    assert sides[D].records == {}
+    cluster = before_transfer(A, B, C, D)
+    run(cluster, 30)
+    assert cluster[D].stored() == {}
 
 
 def test_former_replica_drops_its_data_once_the_new_replicas_have_it() -> None:
-    sides = cluster(A, B, C, D)
-    move(sides)
-    assert sides[A].schedule.former.keeps_any
-    sides.run(3)
-    assert sides[A].records == {}
-    assert not sides[A].node_clock.knows(P)
-    assert not sides[A].schedule.former.keeps_any
-    assert len(sides[D].records) == len(KEYS)
-    assert sides[B].records == sides[C].records == sides[D].records
+    cluster = before_transfer(A, B, C, D)
+    move(cluster)
+    assert cluster[A].background.schedule.former.keeps_any
+    run(cluster, 3)
+    assert cluster[A].stored() == {}
+    assert not cluster[A].replica.node_clock.knows(P)
+    assert not cluster[A].background.schedule.former.keeps_any
+    assert len(cluster[D].stored()) == len(KEYS)
+    assert cluster[B].stored() == cluster[C].stored() == cluster[D].stored()
 
 
 def test_current_replicas_take_missing_data_from_a_former_replica_and_send_none_back() -> None:
-    sides = cluster(A, B, C, D)
-    sides.follow(FILLING)
-    sides.run(5)
+    cluster = before_transfer(A, B, C, D)
+    cluster.install(FILLING)
+    run(cluster, 5)
     own, later = KEYS[0], KEYS[1]
-    sides.follow(AFTER)
-    sides[A].hold(own, record(version("c1", key=own)))
+    cluster.install(AFTER)
+    plant(cluster[A], own, record(version("c1", key=own)))
     for number in (B, C, D):
-        sides[number].hold(later, record(version("b1", key=later)))
-    sides.run(0.5)
-    assert sides[A].state(later) != sides[B].state(later)
-    sides.run(12)
-    assert sides[A].records == {}
-    assert dot("c1") in [each.dot for each in sides[B].state(own).versions]
-    assert sides[B].records == sides[C].records == sides[D].records
+        plant(cluster[number], later, record(version("b1", key=later)))
+    run(cluster, 0.5)
+    assert cluster[A].record(later) != cluster[B].record(later)
+    run(cluster, 12)
+    assert cluster[A].stored() == {}
+    assert dot("c1") in [each.dot for each in cluster[B].record(own).versions]
+    assert cluster[B].stored() == cluster[C].stored() == cluster[D].stored()
 
 
 def test_former_replica_keeps_its_data_while_too_few_replicas_are_reachable() -> None:
-    sides = cluster(A, B, C, D)
-    sides.follow(FILLING)
-    sides.run(5)
+    cluster = before_transfer(A, B, C, D)
+    cluster.install(FILLING)
+    run(cluster, 5)
     for number in (B, C):
-        sides.part(A, number)
-    sides.follow(AFTER)
-    sides.run(60)
-    assert len(sides[A].records) == len(KEYS)
-    assert sides[A].schedule.former.keeps_for(B)
-    sides.link(A, C)
-    sides.run(4)
-    assert sides[A].records == {}
-    assert not sides[A].schedule.former.keeps_for(B)
+        cluster.disconnect(A, number)
+    cluster.install(AFTER)
+    run(cluster, 60)
+    assert len(cluster[A].stored()) == len(KEYS)
+    assert cluster[A].background.schedule.former.keeps_for(B)
+    cluster.connect(A, C)
+    run(cluster, 4)
+    assert cluster[A].stored() == {}
+    assert not cluster[A].background.schedule.former.keeps_for(B)
 
 
 def test_write_reaching_a_former_replica_during_the_comparison_is_handed_over() -> None:
     """Such a write comes from a node that has not yet learned of the new replicas."""
-    sides = cluster(A, B, C, D)
-    move(sides)
+    cluster = before_transfer(A, B, C, D)
+    move(cluster)
     late = keys_of(P, 41)[-1]
-    turns = iter(range(1_000_000))
-
-    def write() -> None:
-        if next(turns) == 3:
-            sides[A].hold(late, record(version("c9", key=late)))
-
-    sides.on_turn = write
-    sides.run(15)
-    assert sides[A].records == {}
-    assert late in sides[B].records
+    cluster.hold(lambda _, receiver, message: receiver == A and isinstance(message, RootsResponse))
+    run(cluster, 0.5)
+    assert cluster.held
+    plant(cluster[A], late, record(version("c9", key=late)))
+    cluster.release()
+    run(cluster, 15)
+    assert cluster[A].stored() == {}
+    assert late in cluster[B].stored()
 
 
 def test_former_replica_keeps_its_data_if_it_becomes_a_replica_again() -> None:
-    sides = cluster(B, C, D)
-    sides.follow(FILLING)
-    sides.run(5)
-    sides.follow(AFTER)
+    cluster = before_transfer(B, C, D)
+    cluster.install(FILLING)
+    run(cluster, 5)
+    cluster.install(AFTER)
     again = rows(5, (D, B, C), Transfer(P, (A, B, C), TransferStage.FILLING, since=5))
-    sides.follow(replace(again, terms=(*again.terms, OwnerTerm(P, A, 5))))
-    sides.run(12)
-    assert len(sides[A].records) == len(KEYS)
-    assert not sides[A].proofs.is_proven(P)
-    assert not sides[A].schedule.former.keeps_any
+    cluster.install(replace(again, terms=(*again.terms, OwnerTerm(P, A, 5))))
+    run(cluster, 12)
+    assert len(cluster[A].stored()) == len(KEYS)
+    assert not cluster[A].replica.proofs.is_proven(P)
+    assert not cluster[A].background.schedule.former.keeps_any
 
 
 def test_former_replica_does_not_bring_back_a_reaped_tombstone() -> None:
-    sides = cluster(A, B, C, D)
+    cluster = before_transfer(A, B, C, D)
     gone = KEYS[0]
     for number in (A, B, C):
-        sides[number].hold(gone, record(tombstone("b1", key=gone)))
-    sides.follow(FILLING)
-    sides.run(5)
+        plant(cluster[number], gone, record(tombstone("b1", key=gone)))
+    cluster.install(FILLING)
+    run(cluster, 5)
     for number in (B, C, D):
-        sides[number].keep(gone, record())
-    sides.follow(AFTER)
-    sides.run(5)
-    assert sides[A].records == {}
-    assert all(gone not in sides[number].records for number in (B, C, D))
+        overwrite(cluster[number], gone, record())
+    cluster.install(AFTER)
+    run(cluster, 5)
+    assert cluster[A].stored() == {}
+    assert all(gone not in cluster[number].stored() for number in (B, C, D))
 
 
 def test_former_replica_waits_for_the_write_quorum_of_every_keyspace() -> None:
     spaces = [Keyspace(name="default"), Keyspace(name="all", w=3)]
-    sides = cluster(A, B, C, D)
-    sides.follow(FILLING)
-    sides.run(5)
-    sides.part(A, B)
-    sides.follow(replace(AFTER, keyspaces=tuple(spaces)))
-    sides.run(20)
-    assert sides[A].records
-    sides.link(A, B)
-    sides.run(5)
-    assert sides[A].records == {}
+    cluster = before_transfer(A, B, C, D)
+    cluster.install(FILLING)
+    run(cluster, 5)
+    cluster.disconnect(A, B)
+    cluster.install(replace(AFTER, keyspaces=tuple(spaces)))
+    run(cluster, 20)
+    assert cluster[A].stored()
+    cluster.connect(A, B)
+    run(cluster, 5)
+    assert cluster[A].stored() == {}

@@ -7,8 +7,9 @@ from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.messages import Outbox
+from tests.support.core.exchanges import BITS, three_owners
+from tests.support.core.host import Host
 from tests.support.core.services import tick
-from tests.support.sides import BITS, Sides, three_owners
 
 PARTITION = Partition(partition_of_key(encode_key("default", b"room"), BITS))
 FIRST_PAGE = KeysRequest(1, PARTITION, bytes(8), b"", 128)
@@ -58,9 +59,9 @@ def test_pages_are_counted_separately_for_each_peer() -> None:
 
 
 def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> None:
-    side = Sides(three_owners(nodes=2))[1]
-    side.peer_levels.record(2, FeatureLevel.V0_2)
-    answers, out = side.answers, Outbox()
+    host = Host(1, three_owners(nodes=2))
+    host.replica.peer_levels.record(2, FeatureLevel.V0_2)
+    answers, out = host.background.responder, Outbox()
     for request in listing(16) * 2:
         answers.on_request(2, request, tick(out=out))
     assert len(out.scans) == 30

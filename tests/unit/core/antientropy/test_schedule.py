@@ -18,166 +18,178 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, Outbox
-from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
+from tests.support.core.cluster import Cluster
+from tests.support.core.exchanges import (
+    keys_of,
+    lose,
+    peer_clocks,
+    plant,
+    run,
+    three_owners,
+    traffic,
+    unlinked,
+)
+from tests.support.core.host import Host
 from tests.support.core.services import registry, tick
-from tests.support.sides import Side, Sides, keys_of, three_owners
-from tests.unit.core.antientropy.test_former_replica import FILLING, A, B, C, D, cluster
+from tests.support.core.transfer import FILLING, A, B, C, D, before_transfer
 from tests.unit.core.builders import dot, record, version
 
 P, OTHER = Partition(0), Partition(1)
 
 
-def linked(nodes: int = 3, limits: Limits | None = None) -> Sides:
-    sides = Sides(three_owners(nodes=nodes), limits)
-    for a in sides.sides:
+def linked(nodes: int = 3, limits: Limits | None = None) -> Cluster:
+    cluster = unlinked(three_owners(nodes=nodes), limits)
+    for a in cluster.hosts:
         for b in range(a + 1, nodes + 1):
-            sides.link(a, b)
-    return sides
+            cluster.connect(a, b)
+    return cluster
 
 
-def fill(sides: Sides, count: int = 30) -> None:
+def fill(cluster: Cluster, count: int = 30) -> None:
     for at, key in enumerate(keys_of(0, count)):
-        for side in sides.sides.values():
-            side.hold(key, record(version(f"a{at + 1}", key=key)))
+        for host in cluster.hosts.values():
+            plant(host, key, record(version(f"a{at + 1}", key=key)))
 
 
 def test_lower_numbered_replica_starts_one_round_per_interval() -> None:
-    sides = linked(2, Limits(exchange_interval_ms=1_000))
-    sides.run(12.5)
-    assert sides.asked == {
+    cluster = linked(2, Limits(exchange_interval_ms=1_000))
+    run(cluster, 12.5)
+    assert traffic(cluster) == {
         "RootsRequest": 11,
         "RootsResponse": 11,
     }  # after two seconds, then each second
-    assert sides[2].schedule.progress.line(1, P).completed == 0
+    assert cluster[2].background.schedule.progress.line(1, P).completed == 0
 
 
 def test_no_exchange_is_scheduled_with_a_disconnected_peer() -> None:
-    sides = linked(2)
-    sides.part(1, 2)
-    sides.run(60)
-    assert sides.asked == {}
-    assert sides[1].schedule.next_wake() is None
+    cluster = linked(2)
+    cluster.disconnect(1, 2)
+    run(cluster, 60)
+    assert traffic(cluster) == {}
+    assert cluster[1].background.schedule.next_wake() is None
 
 
 def test_kick_starts_a_round_immediately() -> None:
-    sides = linked(2)
-    sides[1].schedule.kick(sides.now)
-    sides.run(0)
-    assert sides.asked["RootsRequest"] == 1
+    cluster = linked(2)
+    cluster[1].background.schedule.kick(cluster.now)
+    run(cluster, 0)
+    assert traffic(cluster)["RootsRequest"] == 1
 
 
 def test_queued_exchanges_resume_as_soon_as_others_finish_repairing() -> None:
     # There are ten exchanges, of which eight run at a time after the grace period.
-    sides = Sides(three_owners(Keyspace(name="default", n=6), nodes=6))
+    cluster = unlinked(three_owners(Keyspace(name="default", n=6), nodes=6))
     for number in (0, 1):
         for at, key in enumerate(keys_of(number, 30)):
-            sides[1].hold(key, record(version(f"a{at + 1}", key=key)))
+            plant(cluster[1], key, record(version(f"a{at + 1}", key=key)))
     for peer in range(2, 7):
-        sides.link(1, peer)
-    sides[1].schedule.kick(sides.now)
-    sides.run(sides.limits.exchange_grace_ms / 1_000 + 0.1)
-    assert [len(side.records) for side in sides.sides.values()] == [60] * 6
+        cluster.connect(1, peer)
+    cluster[1].background.schedule.kick(cluster.now)
+    run(cluster, cluster[1].limits.exchange_grace_ms / 1_000 + 0.1)
+    assert [len(host.stored()) for host in cluster.hosts.values()] == [60] * 6
 
 
 def test_round_request_ids_have_their_own_prefix() -> None:
-    sides = linked(2)
+    cluster = linked(2)
     out = Outbox()
-    sides[1].schedule.kick(sides.now)
-    sides[1].schedule.on_time(tick(sides.now, out))
+    cluster[1].background.schedule.kick(cluster.now)
+    cluster[1].background.schedule.on_time(tick(cluster.now, out))
     (message,) = out.held_peers[2]
-    assert sides[1].registry.owner_of(message.id) is sides[1].schedule
+    assert cluster[1].background.registry.owner_of(message.id) is cluster[1].background.schedule
 
 
 # ---- unproven replicas ---------------------------------------------------------------------------
 
 
 def test_unproven_replica_contacts_all_peers_immediately_and_is_proven_per_partition() -> None:
-    sides = linked()
-    fill(sides)
-    sides[3].lose(P)
-    for peer in (1, 2):
-        sides.link(3, peer)
-    sides.run(0.5)
-    assert sides[3].proven == [P]
-    assert sides[3].proofs.is_whole
-    assert sides[3].records == sides[1].records
-    assert sides[3].node_clock.report(P) == sides[1].node_clock.report(P)
+    cluster = linked()
+    fill(cluster)
+    lose(cluster[3], P)
+    cluster.disconnect(3)
+    cluster.connect(3)
+    proven = []
+    cluster.on_turn = lambda _, turn: proven.extend(turn.out.proven)
+    run(cluster, 0.5)
+    assert proven == [P]
+    assert cluster[3].replica.proofs.is_whole
+    assert cluster[3].stored() == cluster[1].stored()
+    assert cluster[3].replica.node_clock.report(P) == cluster[1].replica.node_clock.report(P)
 
 
 def test_exchange_with_only_one_of_two_peers_does_not_prove_a_replica() -> None:
-    sides = linked()
-    fill(sides)
-    sides.part(3, 2)
-    sides[3].lose(P)
-    sides.run(60)
-    assert sides[3].records == sides[1].records
-    assert not sides[3].proofs.is_proven(P)
-    sides.link(3, 2)
-    sides.run(30)
-    assert sides[3].proofs.is_proven(P)
+    cluster = linked()
+    fill(cluster)
+    cluster.disconnect(3, 2)
+    lose(cluster[3], P)
+    run(cluster, 60)
+    assert cluster[3].stored() == cluster[1].stored()
+    assert not cluster[3].replica.proofs.is_proven(P)
+    cluster.connect(3, 2)
+    run(cluster, 30)
+    assert cluster[3].replica.proofs.is_proven(P)
 
 
 def test_replicas_that_are_all_unproven_prove_each_other() -> None:
-    sides = linked()
+    cluster = unlinked()
     keys = keys_of(0, 30)
     for at, key in enumerate(keys):  # Each write is on two of the three replicas.
         for number in (1 + at % 3, 1 + (at + 1) % 3):
-            sides[number].hold(key, record(version(f"a{at + 1}", key=key)))
-    for side in sides.sides.values():
-        side.proofs.mark_unproven([P])
+            plant(cluster[number], key, record(version(f"a{at + 1}", key=key)))
+    for host in cluster.hosts.values():
+        host.replica.proofs.mark_unproven([P])
     for a, b in ((1, 2), (1, 3), (2, 3)):
-        sides.link(a, b)
-    sides.run(30)
-    for side in sides.sides.values():
-        assert side.proofs.is_whole
-        assert side.records.keys() == set(keys)
+        cluster.connect(a, b)
+    run(cluster, 30)
+    for host in cluster.hosts.values():
+        assert host.replica.proofs.is_whole
+        assert host.stored().keys() == set(keys)
 
 
 def test_exchange_started_before_the_partition_became_unproven_is_aborted() -> None:
-    sides = linked(2)
-    fill(sides)
-    sides[1].hold(keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
-    sides.run(2.5)
-    assert sides[1].schedule.exchanges.in_flight == 1
-    sides[1].lose(P)
-    sides[2].node_clock.add(P, dot("c1"))
-    assert sides[1].schedule.progress.line(2, P).completed == 0
-    sides.run(0.8)  # The grace period is over, and the next round is not yet due.
-    assert sides[1].schedule.progress.line(2, P).broken_off == 1
+    cluster = linked(2)
+    fill(cluster)
+    plant(cluster[1], keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
+    run(cluster, 2.5)
+    assert cluster[1].background.schedule.exchanges.in_flight == 1
+    lose(cluster[1], P)
+    cluster[2].replica.node_clock.add(P, dot("c1"))
+    assert cluster[1].background.schedule.progress.line(2, P).completed == 0
+    run(cluster, 0.8)  # The grace period is over, and the next round is not yet due.
+    assert cluster[1].background.schedule.progress.line(2, P).broken_off == 1
 
 
 def test_replica_change_restarts_the_exchanges_of_that_partition() -> None:
-    sides = linked()
-    fill(sides)
-    sides[1].hold(keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
-    sides.run(2.5)
-    assert sides[1].schedule.exchanges.in_flight > 0
-    sides[1].schedule.on_topology({OTHER}, tick(sides.now))
-    assert sides[1].schedule.exchanges.in_flight > 0, "of another partition"
-    sides[1].schedule.on_topology({P}, tick(sides.now))
-    assert sides[1].schedule.exchanges.in_flight == 0
-    sides.run(12)
-    assert sides[1].records == sides[2].records == sides[3].records
+    cluster = linked()
+    fill(cluster)
+    plant(cluster[1], keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
+    run(cluster, 2.5)
+    assert cluster[1].background.schedule.exchanges.in_flight > 0
+    cluster[1].background.schedule.on_topology({OTHER}, tick(cluster.now))
+    assert cluster[1].background.schedule.exchanges.in_flight > 0, "of another partition"
+    cluster[1].background.schedule.on_topology({P}, tick(cluster.now))
+    assert cluster[1].background.schedule.exchanges.in_flight == 0
+    run(cluster, 12)
+    assert cluster[1].stored() == cluster[2].stored() == cluster[3].stored()
 
 
 def test_peer_node_clock_is_recorded_before_the_exchange_completes() -> None:
     """Otherwise one constantly changing key would delay all reaping in its partition."""
-    sides = linked(2)
-    fill(sides)
+    cluster = linked(2)
+    fill(cluster)
     key = keys_of(0, 31)[-1]
     counter = iter(range(1, 100_000))
-    sides[1].hold(key, record(version(f"b{next(counter)}", key=key)))
+    plant(cluster[1], key, record(version(f"b{next(counter)}", key=key)))
 
-    def write() -> None:
-        sides[1].hold(key, record(version(f"b{next(counter)}", key=key)))
+    def write(*_: object) -> None:
+        plant(cluster[1], key, record(version(f"b{next(counter)}", key=key)))
 
-    sides.on_turn = write
-    sides.run(5)
-    assert sides[1].schedule.progress.line(2, P).completed == 0
-    assert sides[1].peer_clocks[2, P].report == sides[2].node_clock.report(P)
+    cluster.on_turn = write
+    run(cluster, 5)
+    assert cluster[1].background.schedule.progress.line(2, P).completed == 0
+    assert peer_clocks(cluster[1])[2, P].report == cluster[2].replica.node_clock.report(P)
 
 
 # ---- responses -----------------------------------------------------------------------------------
@@ -188,9 +200,8 @@ class Asking:
 
     def __init__(self) -> None:
         self.topology = three_owners(nodes=2, bits=6)
-        self.side = Side(1, self.topology, Limits())
-        trees = HashTrees(6, {"default": 3})
-        holdings = self.side.holdings._replace(trees=trees, topology=lambda: self.topology)
+        self.host = Host(1, self.topology, Limits())
+        holdings = self.host.background.holdings._replace(topology=lambda: self.topology)
         self.schedule = ExchangeSchedule(
             registry(),
             holdings,
@@ -198,8 +209,8 @@ class Asking:
             on_peer_floors=lambda *_: None,
             changed_after=lambda since: self.changed.get(since, frozenset()),
             hints_for=lambda _: self.hints,
-            store=self.side.copy,
-            give_up=self.side.give_up,
+            store=lambda *_: True,
+            give_up=lambda _: None,
         )
         self.now = Instant(0)
         self.hints = 0
@@ -269,10 +280,10 @@ def test_results_for_unrequested_partitions_are_ignored() -> None:
 def test_partition_that_became_unproven_after_the_request_is_not_completed() -> None:
     asking = Asking()
     (request,) = asking.requests()
-    asking.side.proofs.mark_unproven([P])
+    asking.host.replica.proofs.mark_unproven([P])
     asking.tell(request, answer())
     assert asking.schedule.progress.line(2, P).completed == 0
-    assert not asking.side.proofs.is_proven(P)
+    assert not asking.host.replica.proofs.is_proven(P)
 
 
 def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven() -> None:
@@ -283,7 +294,7 @@ def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven
     asking.tell(request, lacking)
     assert asking.schedule.exchanges.in_flight == 0
     asking.tell(*asking.requests())  # the remaining partitions
-    asking.side.proofs.mark_unproven([P])
+    asking.host.replica.proofs.mark_unproven([P])
     asking.schedule.kick(asking.now)
     (request,) = asking.requests()
     asking.tell(request, lacking)
@@ -296,7 +307,7 @@ def test_malformed_node_clock_does_not_complete_the_exchange_or_change_state() -
     out = asking.tell(request, answer(RootComparison.FLOORS, report=b"nonsense"))
     line = asking.schedule.progress.line(2, P)
     assert (line.completed, line.refused) == (0, 1)
-    assert asking.side.node_clock.report(P) == b""
+    assert asking.host.replica.node_clock.report(P) == b""
     assert out.held_peers == {}
 
 
@@ -337,14 +348,14 @@ def test_kicked_exchange_does_not_wait_for_hints() -> None:
 
 def test_unproven_node_does_not_wait_for_hints() -> None:
     asking = returned(hints=100)
-    asking.side.proofs.mark_unproven([P])
+    asking.host.replica.proofs.mark_unproven([P])
     assert len(asking.asks_at_next_wake()) == 1
 
 
 # ---- pending replicas ----------------------------------------------------------------------------
 
 
-def asked_for_records(sides: Sides, silent: int = 0) -> list[int]:
+def asked_for_records(cluster: Cluster, silent: int = 0) -> list[int]:
     """Start streaming to D, and return a list that collects the nodes it requests records from."""
     requested: list[int] = []
 
@@ -353,68 +364,68 @@ def asked_for_records(sides: Sides, silent: int = 0) -> list[int]:
             requested.append(target)
         return source == silent
 
-    sides.lost = is_lost
-    sides.follow(FILLING)
+    cluster.drops = is_lost
+    cluster.install(FILLING)
     return requested
 
 
 def test_pending_replica_streams_from_the_node_it_replaces_even_if_others_answer_first() -> None:
-    sides = cluster(B, C, D)
-    sides.link(A, D)
-    requested = asked_for_records(sides)
-    sides.run(1)
+    cluster = before_transfer(B, C, D)
+    cluster.connect(A, D)
+    requested = asked_for_records(cluster)
+    run(cluster, 1)
     assert {*requested} == {A}
-    assert sides[D].proofs.is_proven(P)
+    assert cluster[D].replica.proofs.is_proven(P)
 
 
 def test_pending_replica_does_not_wait_for_a_predecessor_that_is_down() -> None:
-    sides = cluster(B, C, D)
-    asked_for_records(sides)
-    sides.run(1)
-    assert sides[D].proofs.is_proven(P)
+    cluster = before_transfer(B, C, D)
+    asked_for_records(cluster)
+    run(cluster, 1)
+    assert cluster[D].replica.proofs.is_proven(P)
 
 
 def test_pending_replica_waits_only_briefly_for_an_unresponsive_predecessor() -> None:
-    sides = cluster(A, B, C, D)
-    requested = asked_for_records(sides, silent=A)
-    sides.run(SOURCE_US / 1e6 - 0.5)
+    cluster = before_transfer(A, B, C, D)
+    requested = asked_for_records(cluster, silent=A)
+    run(cluster, SOURCE_US / 1e6 - 0.5)
     assert requested == []
-    sides.run(2)
-    assert sides[D].records == sides[A].records
-    assert sides[D].proofs.is_proven(P)
+    run(cluster, 2)
+    assert cluster[D].stored() == cluster[A].stored()
+    assert cluster[D].replica.proofs.is_proven(P)
 
 
 # ---- streaming that would add nothing ------------------------------------------------------------
 
 
 def test_unproven_replica_with_far_more_data_than_its_peer_does_not_stream() -> None:
-    sides, keys = linked(2), keys_of(0, 4 * PAGE)
+    cluster, keys = linked(2), keys_of(0, 4 * PAGE)
     for at, key in enumerate(keys):
-        sides[1].hold(key, record(version(f"a{at + 1}", key=key)))
+        plant(cluster[1], key, record(version(f"a{at + 1}", key=key)))
         if at % 4 == 0:
-            sides[2].hold(key, record(version(f"b{at + 1}", key=key)))
-    sides[1].proofs.mark_unproven([P])
-    sides.run(10)
-    assert sides[1].proofs.is_proven(P)
-    assert sides[1].schedule.exchanges.copies.records == 0
+            plant(cluster[2], key, record(version(f"b{at + 1}", key=key)))
+    cluster[1].replica.proofs.mark_unproven([P])
+    run(cluster, 10)
+    assert cluster[1].replica.proofs.is_proven(P)
+    assert cluster[1].background.schedule.exchanges.copies.records == 0
 
 
 def test_streaming_locally_superseded_records_is_followed_by_a_comparison() -> None:
-    sides = linked(2)
+    cluster = linked(2)
     for at, key in enumerate(keys_of(0, 3)):
-        sides[2].hold(key, record(version(f"a{at + 1}", key=key)))
-        sides[1].node_clock.add(P, dot(f"a{at + 1}"))
-    sides[1].proofs.mark_unproven([P])
-    sides.run(10)
-    assert sides[1].proofs.is_proven(P)
-    assert sides[1].records == sides[2].records == {}
+        plant(cluster[2], key, record(version(f"a{at + 1}", key=key)))
+        cluster[1].replica.node_clock.add(P, dot(f"a{at + 1}"))
+    cluster[1].replica.proofs.mark_unproven([P])
+    run(cluster, 10)
+    assert cluster[1].replica.proofs.is_proven(P)
+    assert cluster[1].stored() == cluster[2].stored() == {}
 
 
 def test_exchange_for_an_altered_keyspace_skips_the_grace_period() -> None:
-    sides, key = linked(), keys_of(0, 1)[0]
-    sides.follow(changed(sides.topology, [AlterKeyspace("default", {"r": 1, "w": 3})], b""))
-    assert P in sides[1].proofs.comparisons.left
-    sides[2].hold(key, record(version("b1", key=key)))
-    sides[1].schedule.kick(sides.now)
-    sides.run(sides.limits.exchange_grace_ms / 2_000)
-    assert P not in sides[1].proofs.comparisons.left
+    cluster, key = linked(), keys_of(0, 1)[0]
+    cluster.install(changed(cluster.topology, [AlterKeyspace("default", {"r": 1, "w": 3})], b""))
+    assert P in cluster[1].replica.proofs.comparisons.left
+    plant(cluster[2], key, record(version("b1", key=key)))
+    cluster[1].background.schedule.kick(cluster.now)
+    run(cluster, cluster[1].limits.exchange_grace_ms / 2_000)
+    assert P not in cluster[1].replica.proofs.comparisons.left

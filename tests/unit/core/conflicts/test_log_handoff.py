@@ -8,20 +8,19 @@ import pytest
 
 from kvnode.core.background_messages import KeepLosers, LoggedResponse
 from kvnode.core.batch import Family
-from kvnode.core.conflicts.log_handoff import ANSWER_US, LogHandoff
+from kvnode.core.conflicts.log_handoff import ANSWER_US
 from kvnode.core.constants import LOG_HANDOFF_ENTRIES
+from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import encode_key, partition_of_key
-from kvnode.core.messages import Scanned, Status
+from kvnode.core.messages import Status
 from kvnode.core.replica.conflict_log import encode_entry
 from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import MemberState
 from kvnode.core.settings import Limits
-from tests.support.core.services import registry, tick
+from tests.support.core.cluster import Cluster
+from tests.support.core.conflicts import entry
 from tests.support.core.topologies import born, settled
-from tests.support.fakes.spaces import answer_scan
-from tests.support.settlers import Owner
-from tests.unit.core.builders import NOW, WALL_MS
-from tests.unit.core.conflicts.test_restoring import entry
+from tests.unit.core.builders import SECOND_US
 
 LEAVES = 5
 DRAINED = settled(born(partitions=8), SetNode("n5", weight=0))
@@ -34,119 +33,95 @@ OWNERS = LEAVING.current_replicas(partition_of_key(KEY, LEAVING.partition_bits),
 ENTRIES = [entry(KEY, ms) for ms in range(2 * LOG_HANDOFF_ENTRIES + 10)]
 
 
-class Members:
-    """Five nodes whose messages are delivered immediately."""
+A_WHILE_S = 3 * ANSWER_US / SECOND_US
 
-    def __init__(self, logs, topology=LEAVING, limits=None):
-        self.now, self.down, self.silent = NOW, set(), set()
-        self.nodes = {n: Owner(n, topology, limits or Limits()) for n in range(1, 6)}
-        for number, entries in logs.items():
-            node = self.nodes[number]
-            node.store = {(Family.CONFLICT_LOG, n): v for n, v in map(encode_entry, entries)}
-            node.begin()
-            node.replica.conflicts._recent.clear()  # simulates a log too long for the cache
-        self.parts = {
-            number: LogHandoff(registry(number), node.replica, lambda other: other not in self.down)
-            for number, node in self.nodes.items()
-        }
 
-    @property
-    def keeps_any(self):
-        return self.parts[LEAVES].keeps_any
+def with_logs(logs, topology=LEAVING, limits=None):
+    """Return five nodes that have just started with these entries in their conflict logs."""
+    cluster = Cluster(topology, limits or Limits(), jobs=[JobName.SETTLING], is_connected=False)
+    for number, entries in logs.items():
+        cluster[number].stored(Family.CONFLICT_LOG).update(map(encode_entry, entries))
+        cluster.restart(number, is_connected=False)
+        cluster[number].replica.conflicts._recent.clear()  # simulates a log too long for the cache
+    cluster.on_turn = assert_no_early_acknowledgement
+    cluster.connect(LEAVES)
+    return cluster
 
-    def run(self, for_us=3 * ANSWER_US):
-        end, part = self.now + for_us, self.parts[LEAVES]
-        while (due := part.next_wake()) is not None and due <= end:
-            self.now = max(self.now, due)
-            self.turn(LEAVES, lambda out: part.on_time(tick(self.now, out)))
 
-    def turn(self, number, act):
-        node, part = self.nodes[number], self.parts[number]
-        out = node.turn(act, WALL_MS)
-        assert not any(
-            reported == LoggedResponse(reported.id, True)
-            for b in out.peers.values()
-            for reported in b
-        )
-        for scan in out.scans:
-            event = Scanned(scan.id, answer_scan(scan, dict(node.family(scan.family))))
-            self.turn(number, lambda out, event=event: part.on_scanned(event, tick(self.now, out)))
-        for target, messages in (*out.peers.items(), *out.held_peers.items()):
-            for message in messages if target not in self.silent else ():
-                self.deliver(number, target, message)
+def assert_no_early_acknowledgement(_number, turn):
+    sent = [message for box in turn.out.peers.values() for message in box]
+    assert not any(isinstance(each, LoggedResponse) and each.is_done for each in sent)
 
-    def deliver(self, source, target, message):
-        part = self.parts[target]
-        if isinstance(message, KeepLosers):
-            self.turn(target, lambda out: part.on_request(source, message, tick(out=out)))
-        else:
-            part.on_response(source, message, tick(self.now))
+
+def keeps_any(cluster):
+    return cluster[LEAVES].background.log_handoff.keeps_any
 
 
 def test_each_log_entry_goes_only_to_the_replicas_of_its_key() -> None:
-    members = Members({LEAVES: ENTRIES})
-    assert members.keeps_any
-    members.run()
-    assert not members.keeps_any
+    cluster = with_logs({LEAVES: ENTRIES})
+    assert keeps_any(cluster)
+    cluster.advance(A_WHILE_S)
+    assert not keeps_any(cluster)
     for number in range(1, 5):
-        assert members.nodes[number].log() == (ENTRIES if number in OWNERS else [])
+        assert cluster[number].conflict_log() == (ENTRIES if number in OWNERS else [])
 
 
 def test_entries_that_a_replica_already_has_are_counted_once() -> None:
-    members = Members({LEAVES: ENTRIES[::3], OWNERS[0]: ENTRIES[1:-1]})
-    members.run()
-    owner = members.nodes[OWNERS[0]]
-    assert owner.log() == [e for e in ENTRIES if e in ENTRIES[::3] or e in ENTRIES[1:-1]]
-    assert owner.replica.conflicts.entries == len(owner.log())
+    cluster = with_logs({LEAVES: ENTRIES[::3], OWNERS[0]: ENTRIES[1:-1]})
+    cluster.advance(A_WHILE_S)
+    owner = cluster[OWNERS[0]]
+    assert owner.conflict_log() == [e for e in ENTRIES if e in ENTRIES[::3] or e in ENTRIES[1:-1]]
+    assert owner.replica.conflicts.entries == len(owner.conflict_log())
 
 
 @pytest.mark.parametrize("how", ["down", "silent"])
 def test_log_handoff_tolerates_one_unavailable_replica_but_waits_if_there_are_two(how: str) -> None:
-    members = Members({LEAVES: ENTRIES})
-    getattr(members, how).update(OWNERS[:2])
-    members.run()
-    assert members.keeps_any
-    getattr(members, how).remove(OWNERS[0])
-    members.run(10 * ANSWER_US)
-    assert not members.keeps_any
-    assert members.nodes[OWNERS[0]].log() == ENTRIES
+    cluster = with_logs({LEAVES: ENTRIES})
+    absent = {*OWNERS[:2]}
+    cluster.drops = lambda _sender, receiver, _message: receiver in absent
+    if how == "down":
+        cluster.disconnect(LEAVES, *absent)
+    cluster.advance(A_WHILE_S)
+    assert keeps_any(cluster)
+    absent.remove(OWNERS[0])
+    cluster.connect(LEAVES, OWNERS[0])
+    cluster.advance(10 * ANSWER_US / SECOND_US)
+    assert not keeps_any(cluster)
+    assert cluster[OWNERS[0]].conflict_log() == ENTRIES
 
 
 def test_log_handoff_waits_for_replicas_with_full_disks() -> None:
-    members = Members({LEAVES: ENTRIES})
+    cluster = with_logs({LEAVES: ENTRIES})
     for number in OWNERS[:2]:
-        members.nodes[number].replica.refuses = Status.REFUSED_FULL
-    members.run()
-    assert members.keeps_any
+        cluster[number].replica.refuses = Status.REFUSED_FULL
+    cluster.advance(A_WHILE_S)
+    assert keeps_any(cluster)
 
 
 def test_full_conflict_logs_accept_what_fits_and_do_not_block_the_handoff() -> None:
-    members = Members({LEAVES: ENTRIES}, limits=Limits(conflict_log_bytes=1_000))
-    members.run()
-    assert not members.keeps_any
-    assert 0 < members.nodes[OWNERS[0]].replica.conflicts.bytes <= 1_000
+    cluster = with_logs({LEAVES: ENTRIES}, limits=Limits(conflict_log_bytes=1_000))
+    cluster.advance(A_WHILE_S)
+    assert not keeps_any(cluster)
+    assert 0 < cluster[OWNERS[0]].replica.conflicts.bytes <= 1_000
 
 
 def test_damaged_entries_and_entries_of_dropped_keyspaces_are_not_handed_off() -> None:
-    members = Members({LEAVES: [*ENTRIES[:2], entry(encode_key("dropped", b"k"))]})
-    members.nodes[LEAVES].store[Family.CONFLICT_LOG, encode_entry(ENTRIES[0])[0]] = b"?"
-    members.run()
-    assert not members.keeps_any
-    assert members.nodes[OWNERS[0]].log() == ENTRIES[1:2]
+    cluster = with_logs({LEAVES: [*ENTRIES[:2], entry(encode_key("dropped", b"k"))]})
+    cluster[LEAVES].stored(Family.CONFLICT_LOG)[encode_entry(ENTRIES[0])[0]] = b"?"
+    cluster.advance(A_WHILE_S)
+    assert not keeps_any(cluster)
+    assert cluster[OWNERS[0]].conflict_log() == ENTRIES[1:2]
 
 
 def test_log_is_not_handed_off_if_the_node_stays_or_its_removal_is_cancelled() -> None:
-    assert not Members({LEAVES: ENTRIES}, DRAINED).keeps_any
-    members = Members({LEAVES: ENTRIES})
-    members.nodes[LEAVES].replica.follow(DRAINED)
-    members.parts[LEAVES].on_topology(frozenset(), tick())
-    assert members.parts[LEAVES].next_wake() is None
+    assert not keeps_any(with_logs({LEAVES: ENTRIES}, DRAINED))
+    cluster = with_logs({LEAVES: ENTRIES})
+    cluster.install(DRAINED)
+    assert cluster[LEAVES].background.log_handoff.next_wake() is None
 
 
 def test_leaving_node_refuses_log_entries_from_other_nodes() -> None:
-    members, reported = Members({}), []
-    members.deliver = lambda source, target, message: reported.append(message)
-    request = KeepLosers(7, (encode_entry(ENTRIES[0]),))
-    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_request(1, request, tick(out=out)))
-    assert reported == [LoggedResponse(7, is_done=False)]
-    assert members.nodes[LEAVES].log() == []
+    cluster = with_logs({})
+    cluster.receive(1, LEAVES, KeepLosers(7, (encode_entry(ENTRIES[0]),)))
+    assert cluster.messages(LoggedResponse) == [LoggedResponse(7, is_done=False)]
+    assert cluster[LEAVES].conflict_log() == []

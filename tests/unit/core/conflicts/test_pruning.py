@@ -7,18 +7,25 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.background_messages import Fence, LogLosers, Prune, StateRequest, StateResponse
+from kvnode.core.background_messages import (
+    BackgroundRequests,
+    Fence,
+    LogLosers,
+    Prune,
+    StateRequest,
+    StateResponse,
+)
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import digest
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import Outbox, Status
+from kvnode.core.messages import Status
 from kvnode.core.replica.tombstones import key_at
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import encode
-from tests.support.core.services import tick
-from tests.support.settlers import Owner, Settlers
+from tests.support.core.conflicts import merge_into
+from tests.support.core.host import Host
 from tests.unit.core.builders import (
     DEFAULT,
     KEY,
@@ -35,24 +42,16 @@ STATE = record(version("a1"), version("b1", ms=1), version("c1", ms=2), votes=((
 ASKER = 7
 
 
-class Owned(Settlers):
-    """Sends requests to the first replica, which stores STATE."""
+class Owned:
+    """Sends requests to a replica that stores STATE."""
 
     def __init__(self, limits: Limits | None = None) -> None:
-        super().__init__(limits or Limits())
-        self.hold(STATE)
-        self.fence = Fence(1, self.settler.replica.actor, digest(encode(KEY, STATE)))
-
-    @property
-    def owner(self) -> Owner:
-        return self.settler
+        self.owner = Host(1, topology(), limits or Limits(), actor=101)
+        merge_into(self.owner, STATE)
+        self.fence = Fence(1, self.owner.replica.actor, digest(encode(KEY, STATE)))
 
     def ask(self, request: Any, *, wall_ms: int = WALL_MS) -> Any:
-        out = self.owner.turn(
-            lambda o: self.owner.pruner.on_request(ASKER, request, tick(out=o, wall_ms=wall_ms)),
-            wall_ms,
-            request.key,
-        )
+        out = self.owner.turn(BackgroundRequests(ASKER, [request]), wall_ms=wall_ms).out
         assert out.peers == {}, "an answer waits for the log"
         [answer] = out.held_peers[ASKER]
         assert answer.id == request.id
@@ -66,15 +65,16 @@ class Owned(Settlers):
     def log(self, *, wall_ms: int = WALL_MS, **changes: Any) -> bool:
         request = LogLosers(6, KEY, self.fence, WALL_MS, dot("a1"), dots("b1", "c1"), "a rule")
         done: bool = self.ask(request._replace(**changes), wall_ms=wall_ms).is_done
-        assert done or self.owner.log() == []
+        assert done or self.owner.conflict_log() == []
         return done
 
     def prune(self, **changes: Any) -> bool:
-        before = self.owner.store.copy()
+        self.owner.turn()  # Save what the test has changed directly.
+        before = self.owner.contents()
         done: bool = self.ask(
             Prune(8, KEY, self.fence, dots("b1", "c1"))._replace(**changes)
         ).is_done
-        assert done or self.owner.store == before
+        assert done or self.owner.contents() == before
         return done
 
 
@@ -106,8 +106,7 @@ def test_votes_change_the_record_digest() -> None:
 def test_state_is_unknown_on_epoch_mismatch_damaged_record_or_unproven_replica() -> None:
     owned = Owned()
     assert not owned.state(epoch=2).is_known
-    name = (Family.RECORDS, bytes(KEY))
-    owned.owner.store[name] = owned.owner.store[name][:-1] + b"?"
+    owned.owner.damage()
     assert not owned.state().is_known
     owned = Owned()
     owned.owner.replica.mark_unproven(owned.owner.replica.proofs.owned())
@@ -131,16 +130,16 @@ def test_replica_refuses_to_settle_a_keyspace_that_keeps_siblings() -> None:
 def test_logging_losers_stores_their_values_and_leaves_the_record_unchanged() -> None:
     owned = Owned()
     assert owned.log()
-    entries = owned.owner.log()
+    entries = owned.owner.conflict_log()
     assert [entry.loser.versions[0].dot for entry in entries] == list(dots("b1", "c1"))
     assert {(e.winner, e.rule, e.time_ms) for e in entries} == {(dot("a1"), "a rule", WALL_MS)}
-    assert owned.owner.held() == STATE
+    assert owned.owner.record() == STATE
 
 
 def test_pruned_losers_remain_covered_by_the_context() -> None:
     owned = Owned()
     assert owned.prune()
-    held = owned.owner.held()
+    held = owned.owner.record()
     check(held)
     assert (held.versions, held.context) == (STATE.versions[:1], STATE.context)
 
@@ -148,11 +147,13 @@ def test_pruned_losers_remain_covered_by_the_context() -> None:
 def test_record_pruned_down_to_a_tombstone_enters_the_tombstone_index() -> None:
     owned = Owned()
     state = record(tombstone("a2"), version("b2"))
-    owned.hold(state._replace(context=record(*STATE.versions, *state.versions).context))
-    held = encode(KEY, owned.owner.held())
+    merge_into(
+        owned.owner, state._replace(context=record(*STATE.versions, *state.versions).context)
+    )
+    held = encode(KEY, owned.owner.record())
     fence = owned.fence._replace(digest=digest(held))
     assert owned.prune(fence=fence, losers=dots("b2"))
-    assert [key_at(name) for name, _ in owned.owner.family(Family.TOMBSTONES)] == [KEY]
+    assert [key_at(name) for name in owned.owner.stored(Family.TOMBSTONES)] == [KEY]
 
 
 @pytest.mark.parametrize(
@@ -206,10 +207,5 @@ def test_losers_are_not_logged_if_the_disk_or_the_log_is_full() -> None:
 def test_state_response_goes_only_to_the_requester() -> None:
     owned = Owned()
     request = StateRequest(5, KEY, 1, b"")
-    out = owned.owner.turn(
-        lambda o: owned.owner.pruner.on_request(3, request, tick(out=o, wall_ms=WALL_MS)),
-        WALL_MS,
-        KEY,
-    )
-    assert isinstance(out, Outbox)
+    out = owned.owner.turn(BackgroundRequests(3, [request])).out
     assert list(out.held_peers) == [3]

@@ -7,7 +7,7 @@ import dataclasses
 from kvnode.core.batch import WriteBatch
 from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
-from tests.support.paxos_group import initial_topology
+from tests.support.core.proposals import initial_topology
 
 TOPOLOGY = initial_topology(3)
 

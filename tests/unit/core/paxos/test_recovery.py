@@ -6,119 +6,117 @@ import pytest
 
 from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.paxos.recovery import generation_of
-from kvnode.core.ring.ballots import BallotKind
 from kvnode.core.ring.changes import CreateKeyspace, InvalidChange
 from kvnode.core.ring.membership import Recover
-from tests.support.paxos_group import PaxosGroup
+from tests.support.core.cluster import Cluster
+from tests.support.core.proposals import advance_undecided, propose, voting_cluster
 
 CARTS = CreateKeyspace("carts", {})
 LOST = Recover(("n3", "n4", "n5"))
 
 
-def broken(*lost: int) -> PaxosGroup:
+def broken(*lost: int) -> Cluster:
     """Return five members, some of which are permanently lost."""
-    group = PaxosGroup(5)
+    cluster = voting_cluster(5)
     for number in lost or (3, 4, 5):
-        group.stop(number)
-    return group
+        cluster.stop(number)
+    return cluster
 
 
 def test_two_survivors_of_five_recover_and_agree_on_further_changes() -> None:
-    group = broken()
-    alone = group.propose(1, b"id", CARTS, s=1.0)
-    group.settle(2)
+    cluster = broken()
+    alone = propose(cluster, 1, b"id", CARTS, s=1.0)
+    cluster.advance(2)
     assert [each.result for each in alone] == [ProposalResult.UNAVAILABLE]
-    outcomes = group.propose(1, b"recover", LOST)
-    group.settle()
+    outcomes = propose(cluster, 1, b"recover", LOST)
+    cluster.advance(5)
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
-    topology = group.members[1].topology
+    topology = cluster[1].node.topology
     assert [member.id for member in topology.members] == ["n1", "n2"]
     assert generation_of(topology) == 1
-    group.send_topology(1, 2)
-    later = group.propose(2, b"later", CARTS)
-    group.settle()
+    cluster.share_topology(1, 2)
+    later = propose(cluster, 2, b"later", CARTS)
+    cluster.advance(5)
     assert [each.result for each in later] == [ProposalResult.MADE]
 
 
 def test_recovery_keeps_a_change_that_a_survivor_had_accepted() -> None:
-    group = PaxosGroup(5)
-    group.propose(1, b"id", CARTS)
-    group.settle(0.2, is_delivered=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    group.in_flight.clear()
+    cluster = voting_cluster(5)
+    propose(cluster, 1, b"id", CARTS)
+    advance_undecided(cluster, 0.2)
     for number in (1, 3, 4):
-        group.stop(number)
-    group.propose(2, b"recover", Recover(("n1", "n3", "n4")))
-    group.settle()
-    assert group.members[2].topology.keyspace("carts") is not None
+        cluster.stop(number)
+    propose(cluster, 2, b"recover", Recover(("n1", "n3", "n4")))
+    cluster.advance(5)
+    assert cluster[2].node.topology.keyspace("carts") is not None
 
 
 def test_recovery_requires_every_survivor_to_respond() -> None:
-    group = broken()
-    group.stop(2)
-    outcomes = group.propose(1, b"recover", LOST)
-    group.settle(6)
+    cluster = broken()
+    cluster.stop(2)
+    outcomes = propose(cluster, 1, b"recover", LOST)
+    cluster.advance(6)
     assert [each.result for each in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n2 did not respond")
 
 
 def test_recovery_retried_with_the_same_id_is_applied_once() -> None:
-    group = broken()
-    first = group.propose(1, b"recover", LOST, s=1.0)
-    group.settle(2, is_delivered=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
+    cluster = broken()
+    first = propose(cluster, 1, b"recover", LOST, s=1.0)
+    advance_undecided(cluster, 2)
     assert [each.result for each in first] == [ProposalResult.UNCERTAIN]
-    again = group.propose(2, b"recover", LOST)
-    group.settle()
+    again = propose(cluster, 2, b"recover", LOST)
+    cluster.advance(5)
     assert [each.result for each in again] == [ProposalResult.MADE]
-    assert len(group.decided) == 2
+    assert cluster.topology.epoch == 2
 
 
 @pytest.mark.parametrize("lost", [(), ("n4",)])
 def test_members_that_lost_their_disks_vote_again(lost: tuple[str, ...]) -> None:
-    group = PaxosGroup(4)
-    group.stop(4)
-    group.wipe(3)
+    cluster = voting_cluster(4)
+    cluster.stop(4)
+    cluster.restart(3, is_wiped=True)
     if not lost:
-        group.wipe(4)
-    stuck = group.propose(1, b"id", CARTS, s=1.0)
-    group.settle(2)
+        cluster.restart(4, is_wiped=True)
+    stuck = propose(cluster, 1, b"id", CARTS, s=1.0)
+    cluster.advance(2)
     assert [each.result for each in stuck] == [ProposalResult.UNAVAILABLE]
-    outcomes = group.propose(2, b"recover", Recover(lost))
-    group.settle()
+    outcomes = propose(cluster, 2, b"recover", Recover(lost))
+    cluster.advance(5)
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
-    later = group.propose(3, b"later", CARTS)
-    group.settle()
+    later = propose(cluster, 3, b"later", CARTS)
+    cluster.advance(5)
     assert [each.result for each in later] == [ProposalResult.MADE]
-    assert len(group.members[3].topology.members) == 4 - len(lost)
+    assert len(cluster[3].node.topology.members) == 4 - len(lost)
 
 
 def test_recovery_works_while_a_wiped_members_readmission_is_undecided() -> None:
     """A second member is wiped after the first one's new store id is accepted but not learned."""
-    group = PaxosGroup(4)
-    group.wipe(3)
-    group.settle(2, is_delivered=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    group.in_flight.clear()
-    group.wipe(2)
-    stuck = group.propose(1, b"id", CARTS, s=1.0)
-    group.settle(2)
+    cluster = voting_cluster(4)
+    cluster.restart(3, is_wiped=True)
+    advance_undecided(cluster, 2)
+    cluster.restart(2, is_wiped=True)
+    stuck = propose(cluster, 1, b"id", CARTS, s=1.0)
+    cluster.advance(2)
     assert [each.result for each in stuck] == [ProposalResult.UNAVAILABLE]
-    outcomes = group.propose(4, b"recover", Recover(()))
-    group.settle()
+    outcomes = propose(cluster, 4, b"recover", Recover(()))
+    cluster.advance(5)
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
-    later = group.propose(2, b"later", CARTS)
-    group.settle()
+    later = propose(cluster, 2, b"later", CARTS)
+    cluster.advance(5)
     assert [each.result for each in later] == [ProposalResult.MADE]
 
 
 def test_same_member_can_run_recovery_repeatedly() -> None:
-    group = broken()
-    first = group.propose(1, b"one", LOST)
-    group.settle()
-    group.wipe(2)
-    second = group.propose(1, b"two", Recover(()))
-    group.settle()
+    cluster = broken()
+    first = propose(cluster, 1, b"one", LOST)
+    cluster.advance(5)
+    cluster.restart(2, is_wiped=True)
+    second = propose(cluster, 1, b"two", Recover(()))
+    cluster.advance(5)
     assert [each.result for each in (*first, *second)] == [ProposalResult.MADE] * 2
-    assert generation_of(group.members[2].topology) == 2
-    outcomes = group.propose(1, b"two", Recover(()))
+    assert generation_of(cluster[2].node.topology) == 2
+    outcomes = propose(cluster, 1, b"two", Recover(()))
     assert [each.result for each in outcomes] == [ProposalResult.MADE], "it is made already"
 
 
@@ -132,14 +130,13 @@ def test_same_member_can_run_recovery_repeatedly() -> None:
     ],
 )
 def test_invalid_or_unnecessary_recovery_is_refused(lost: tuple[str, ...], words: str) -> None:
-    group = broken(5) if len(lost) < 2 else broken()
+    cluster = broken(5) if len(lost) < 2 else broken()
     if not lost:
-        group.start(5)
-    proposer = group.members[1].proposer
-    assert proposer is not None
+        cluster.restart(5)
+    proposer = cluster[1].node.proposer
     with pytest.raises(InvalidChange, match=words):
         proposer.check([Recover(lost)])
-    outcomes = group.propose(1, b"recover", Recover(lost))
-    group.settle()
+    outcomes = propose(cluster, 1, b"recover", Recover(lost))
+    cluster.advance(5)
     assert [each.result for each in outcomes] == [ProposalResult.IMPOSSIBLE]
     assert words in outcomes[0].why

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family
 from kvnode.core.messages import ClientOps, PeerDown, ReplicaRead, ReplicaWrite
 from kvnode.core.quorum import coordinator
 from kvnode.core.quorum.optimistic_read import OptimisticRead
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.writes.put import Delete, Put
-from tests.support.conditional_cluster import SESSION, ConditionalCluster
+from tests.support.core.cluster import SESSION, Cluster, nothing
 from tests.unit.core.builders import WALL_MS, get
 
 
@@ -19,28 +18,28 @@ def absent(_cluster) -> None:
 
 
 def stored(cluster) -> None:
-    cluster.run(cluster.write(Put(b"v", WALL_MS + 60_000)))
+    cluster.run(cluster.write_request(Put(b"v", WALL_MS + 60_000)))
 
 
 def large(cluster) -> None:
-    cluster.run(cluster.write(Put(bytes(100_000))))
+    cluster.run(cluster.write_request(Put(bytes(100_000))))
 
 
 def expired(cluster) -> None:
-    cluster.run(cluster.write(Put(b"v", WALL_MS + 1)))
-    cluster.advance(5)
+    cluster.run(cluster.write_request(Put(b"v", WALL_MS + 1)))
+    cluster.advance(0.005)
 
 
 def deleted(cluster) -> None:
     stored(cluster)
-    cluster.run(cluster.write(Delete()))
+    cluster.run(cluster.write_request(Delete()))
 
 
 def missed_by_one(cluster) -> None:
-    behind = cluster.replicas[1]
+    behind = cluster.replicas()[1]
     cluster.drops = lambda _, to, message: to == behind and isinstance(message, ReplicaWrite)
-    cluster.run(cluster.write(Put(b"new")))
-    cluster.drops = lambda *_: False
+    cluster.run(cluster.write_request(Put(b"new")))
+    cluster.drops = nothing
 
 
 def stale(cluster) -> None:
@@ -50,13 +49,12 @@ def stale(cluster) -> None:
 
 def damaged(cluster) -> None:
     stored(cluster)
-    store, place = cluster.stores[cluster.replicas[0]], (Family.RECORDS, cluster.key)
-    store[place] = store[place][:-1] + b"?"
+    cluster[cluster.replicas()[0]].damage()
 
 
 def slow(cluster) -> None:
     stored(cluster)
-    silent = cluster.replicas[1]
+    silent = cluster.replicas()[1]
     cluster.drops = lambda _, to, message: to == silent and isinstance(message, ReplicaRead)
 
 
@@ -64,16 +62,16 @@ CALM = (absent, stored, expired, deleted)
 
 
 def read(prepare, *, r: int, is_replica: bool, loses_peer: bool):
-    cluster = ConditionalCluster(4)
+    cluster = Cluster(4, jobs=())
     prepare(cluster)
-    (outsider,) = cluster.nodes.keys() - set(cluster.replicas)
-    at = cluster.replicas[0] if is_replica else outsider
+    (outsider,) = cluster.hosts.keys() - set(cluster.replicas())
+    at = cluster.replicas()[0] if is_replica else outsider
     cluster.sent.clear()
     cluster.turn(at, ClientOps(SESSION, [get(id=1_000, r=r, seen=NOTHING_SEEN)], ()))
     if loses_peer:
-        cluster.turn(at, PeerDown(cluster.replicas[1]))
-    cluster.settle()
-    cluster.advance(100)
+        cluster.turn(at, PeerDown(cluster.replicas()[1]))
+    cluster.deliver()
+    cluster.advance(0.1)
     return cluster.results.get(1_000), cluster.sent
 
 

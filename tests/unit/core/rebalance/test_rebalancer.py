@@ -11,8 +11,8 @@ from kvnode.core.ring.changes import changed
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import Topology
+from tests.support.core.proposals import initial_topology
 from tests.support.core.services import registry, tick
-from tests.support.paxos_group import initial_topology
 
 GROWING = changed(initial_topology(3), [AddNode("n4", "127.0.0.1:7004")], b"")
 

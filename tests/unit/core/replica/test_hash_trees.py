@@ -23,7 +23,7 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.core.ring.types import DroppedKeyspace
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import encode
-from tests.support.sides import three_owners
+from tests.support.core.exchanges import three_owners
 from tests.unit.core.builders import (
     cart,
     context,

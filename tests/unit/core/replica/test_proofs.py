@@ -11,7 +11,7 @@ from kvnode.core.keys import Partition
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.ring.types import PreferenceList
-from tests.support.sides import three_owners
+from tests.support.core.exchanges import three_owners
 
 P, Q = Partition(0), Partition(1)
 ME, B, C = 1, 2, 3

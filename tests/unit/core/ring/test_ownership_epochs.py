@@ -9,7 +9,7 @@ import pytest
 from kvnode.core.keys import Partition
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs, changed_partitions
 from kvnode.core.ring.topology import OwnerTerm, Topology, Transfer, TransferStage
-from tests.support.sides import three_owners
+from tests.support.core.exchanges import three_owners
 
 BEFORE = three_owners(nodes=4)
 P, Q = Partition(0), Partition(1)

@@ -15,7 +15,8 @@ from kvnode.core.scan.slices import SliceReader, slice_of
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, encode
 from kvproto import parts
-from tests.support.scan_cluster import ScanCluster
+from tests.support.core.host import Host
+from tests.support.core.scans import scan_all, scan_cluster, store
 from tests.unit.core.builders import DEFAULT, record, tombstone, topology, version
 
 EVERY = keys_of(DEFAULT)
@@ -79,15 +80,15 @@ def test_damaged_value_is_detected_when_the_replica_is_the_only_one_queried() ->
 
 
 def test_brief_response_is_a_digest_of_the_full_response() -> None:
-    cluster = ScanCluster(topology())
+    cluster = scan_cluster()
     keys = sorted(encode_key("default", b"%d" % number) for number in range(SLICE_STEP + 9))
     for key in keys:
-        cluster.store(key, record(version("a1", key=key)))
-    cluster.store(keys[7], record(version("a2", key=keys[7])), 2)
+        store(cluster, key, record(version("a1", key=key)))
+    store(cluster, keys[7], record(version("a2", key=keys[7])), 2)
     whole = slice_request(limit=SLICE_KEYS)._replace(partition=partition_of_key(keys[7], 4))
-    cluster.enqueue(1, BackgroundRequests(2, (whole, whole._replace(is_digest_only=True))))
-    cluster.enqueue(2, BackgroundRequests(1, (whole._replace(is_digest_only=True),)))
-    cluster.run()
+    cluster.turn(1, BackgroundRequests(2, (whole, whole._replace(is_digest_only=True))))
+    cluster.turn(2, BackgroundRequests(1, (whole._replace(is_digest_only=True),)))
+    cluster.deliver()
     full, brief, other = (
         response for _, _, response in cluster.sent if isinstance(response, SliceResponse)
     )
@@ -122,7 +123,7 @@ def test_key_scan_resumes_after_the_end_of_a_collection() -> None:
 
 
 def test_slice_with_an_unsynced_write_is_sent_once_it_is_durable() -> None:
-    replica, out = ScanCluster(topology()).nodes[1].replica, Outbox()
+    replica, out = Host(1, topology()).replica, Outbox()
     slices, key = reader(replica), encode_key("default", b"key")
     replica._unsynced.add(key, 7)
     for _ in range(2):
@@ -133,7 +134,7 @@ def test_slice_with_an_unsynced_write_is_sent_once_it_is_durable() -> None:
 
 
 def test_own_slice_needs_no_message_unless_it_must_wait_for_a_sync() -> None:
-    replica, out, local = ScanCluster(topology()).nodes[1].replica, Outbox(), []
+    replica, out, local = Host(1, topology()).replica, Outbox(), []
     slices, key = reader(replica, local), encode_key("default", b"key")
     replica._unsynced.add(key, 7)
     for returned in (0, 1):
@@ -145,7 +146,7 @@ def test_own_slice_needs_no_message_unless_it_must_wait_for_a_sync() -> None:
 
 
 def test_only_a_range_of_several_tokens_uses_the_keyspace_index() -> None:
-    slices, out = reader(ScanCluster(topology()).nodes[1].replica), Outbox()
+    slices, out = reader(Host(1, topology()).replica), Outbox()
     partition = partition_of_key(encode_key("default", b"room"), 4)
     for span in (EVERY, entries_of(DEFAULT, b"room")):
         slices.on_request(2, slice_request(span, partition=partition), out)
@@ -153,7 +154,7 @@ def test_only_a_range_of_several_tokens_uses_the_keyspace_index() -> None:
 
 
 def test_slice_stays_within_its_partition_and_concurrent_slices_are_bounded() -> None:
-    slices, out = reader(ScanCluster(topology()).nodes[1].replica), Outbox()
+    slices, out = reader(Host(1, topology()).replica), Outbox()
     key = encode_key("default", b"key")
     partition = partition_of_key(key, 4)
     slices.on_request(2, slice_request(partition=partition, limit=1 << 30), out)
@@ -176,7 +177,7 @@ def test_slice_stays_within_its_partition_and_concurrent_slices_are_bounded() ->
 
 
 def test_replica_abstains_if_the_range_is_unreadable() -> None:
-    slices, out = reader(ScanCluster(topology()).nodes[1].replica), Outbox()
+    slices, out = reader(Host(1, topology()).replica), Outbox()
     slices.on_request(2, slice_request(), out)
     slices.on_scanned(Scanned(out.scans[0].id, None), out)
     [response] = out.peers[2]
@@ -186,13 +187,13 @@ def test_replica_abstains_if_the_range_is_unreadable() -> None:
 
 @pytest.mark.parametrize("is_reverse", [False, True])
 def test_long_slice_is_read_over_several_turns(is_reverse: bool) -> None:
-    cluster = ScanCluster(topology())
+    cluster = scan_cluster()
     count = SLICE_KEYS + 10
     keys = [encode_key("default", b"room", b"%05d" % number) for number in range(count)]
     for key in keys:
-        cluster.store(key, record(version("a1", key=key)))
+        store(cluster, key, record(version("a1", key=key)))
     span = entries_of(DEFAULT, b"room", is_reverse=is_reverse)
-    listed = [row.key for row in cluster.listed(span)]
+    listed = [row.key for row in scan_all(cluster, span)]
     assert listed == (keys[::-1] if is_reverse else keys)
     responses = [message for _, _, message in cluster.sent if isinstance(message, SliceResponse)]
     assert {len(response.keys) for response in responses if not response.digest} == {SLICE_KEYS, 10}

@@ -9,7 +9,7 @@ import pytest
 from kvnode.core.keys import Partition
 from kvnode.core.ring.keyspaces.comparisons import Comparisons
 from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology, TransferStage
-from tests.support.sides import three_owners
+from tests.support.core.exchanges import three_owners
 
 P = Partition(0)
 DEFAULT = Keyspace(name="default")
