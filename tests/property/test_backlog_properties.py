@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core import backlog
-from tests.unit.core.test_backlog import ROOM, Bench, gets, ids, puts
+from tests.support.core.backlog import ROOM, BacklogRig, gets, ids, puts
 
 sizes = st.one_of(st.integers(0, 5), st.integers(0, 3 * ROOM))
 frames = st.lists(st.tuples(st.booleans(), st.lists(sizes, max_size=12)), max_size=3)
@@ -22,7 +22,7 @@ def test_every_event_is_handled_once_within_as_many_turns_as_events_before_it(
     plan: list[list[tuple[bool, list[int]]]],
 ) -> None:
     with patch.object(backlog, "TURN_BYTES", ROOM):
-        bench = Bench(*[size for turn in plan for _, frame in turn for size in frame])
+        bench = BacklogRig(*[size for turn in plan for _, frame in turn for size in frame])
         latest: dict[int, int] = {}
         came = now = 0
         while now < len(plan) or latest:

@@ -1,26 +1,17 @@
-"""Compares how stable three conflict rules are.
+"""Tests that repair does not change the winner of a conflict.
 
-The comparison is described in docs/decisions/0006-votes-are-kept-where-cast.md. The histories are
+The rule is described in docs/decisions/0006-votes-are-kept-where-cast.md. The histories are
 random writes of one key on three replicas by three clients, with lost and late frames, network
 partitions and hints, followed by repair in a random order. A *change* is a read of all replicas
-that differs from the previous one although only repair, handoff or late frames came between. The
-rules are:
-
-- copies: the value that most replicas have as their newest wins.
-- newest: each replica votes for the newest write that it was ever sent, including hints and late
-  frames.
-- facts: kvnode's rule. Each replica counts for the newest surviving version that it voted for.
+that differs from the previous one although only repair, handoff or late frames came between.
 
 Conflicts are not settled here (see test_settling_properties.py). If a fallback coordinates a write,
-the replicas may first learn of it by handoff. The result may then legitimately change under every
-rule.
+the replicas may first learn of it by handoff. The result may then legitimately change.
 """
 
 from __future__ import annotations
 
 import random
-from collections import Counter
-from collections.abc import Callable
 
 import pytest
 from hypothesis import given
@@ -30,50 +21,25 @@ from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Context,
-    Dot,
     Record,
-    Version,
     Vote,
-    find,
     join,
     with_vote,
 )
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.resolve import Confidence, Decision, decide
-from tests.property.test_version_properties import OWNERS, histories
 from tests.sim.owners import Owners, Sent
+from tests.support.core.version_histories import OWNERS, histories
 from tests.support.scale import scaled
 
 HISTORIES = scaled(1_500, soak=100_000)
 CLIENTS = 3
 FALLBACK = OWNERS
 MISSING_REPLICA = 9
-Rule = Callable[[Owners, Record], bytes | None]
-"""Chooses the winning value, given the replicas and their merged record."""
-
-
-def by_copies(owners: Owners, merged: Record) -> bytes | None:
-    held = [max(r.versions, key=_age) for r in owners.records[:OWNERS] if r.versions]
-    return _most([v for v in held if find(merged, v.dot)], merged)
-
-
-def by_newest(owners: Owners, merged: Record) -> bytes | None:
-    voted = [v for owner, v in owners.newest_accepted.items() if owner < OWNERS]
-    return _most([v for v in voted if find(merged, v.dot)], merged)
-
-
-def by_facts(owners: Owners, merged: Record) -> bytes | None:
-    complete = decide(
-        merged, owners=owners.numbers, unanswered=0, now_ms=0, resolve=Resolve.MAJORITY
-    )
-    return None if complete.winner is None else complete.winner.value
-
-
-RULES: dict[str, Rule] = {"copies": by_copies, "newest": by_newest, "facts": by_facts}
 
 
 class History:
-    """One random history, which tracks the rules whose result changes without a new write."""
+    """One random history of writes and repairs."""
 
     def __init__(self, seed: int, *, fallback_share: float) -> None:
         self._rng = random.Random(seed)
@@ -83,18 +49,17 @@ class History:
         self._seen = [NOTHING_SEEN] * CLIENTS
         self._writes = 0
 
-    def play(self) -> set[str]:
-        """Run the history, and return the rules whose result changed."""
+    def play(self) -> bool:
+        """Run the history, and return whether the winner changed without a new write."""
         for _ in range(self._rng.randint(3, 6)):
             self._write(self._rng.randrange(CLIENTS))
             if self._rng.random() < 0.3:
                 self._repair_one_step()
-        results, known = [self._answers()], self._known()
+        winners = {self._winner()}
         while self._late or not self._is_equal():
             self._repair_one_step()
-            if known != (known := self._known()):
-                results.append(self._answers())
-        return {rule for rule in RULES if len({answers[rule] for answers in results}) > 1}
+            winners.add(self._winner())
+        return len(winners) > 1
 
     def _write(self, client: int) -> None:
         """Optionally read one replica, then write through a replica or a fallback."""
@@ -130,7 +95,6 @@ class History:
         if self._late and rng.random() < 0.5:
             owner, sent = self._late.pop(rng.randrange(len(self._late)))
             self._owners.merge(owner, sent.record)
-            self._owners.note(owner, sent.version)
         else:
             a, b = rng.sample(range(OWNERS), 2)
             self._owners.merge(a, self._owners.records[b])
@@ -139,45 +103,27 @@ class History:
         first, *others = self._owners.records[:OWNERS]
         return all(record == first for record in others)
 
-    def _known(self) -> tuple[list[Record], dict[int, Version]]:
-        """Return all the state that the results depend on."""
-        return self._owners.records[:], self._owners.newest_accepted.copy()
-
-    def _answers(self) -> dict[str, bytes | None]:
-        merged = self._owners.joined(self._owners.numbers)
-        return {name: rule(self._owners, merged) for name, rule in RULES.items()}
+    def _winner(self) -> bytes | None:
+        numbers = self._owners.numbers
+        merged = self._owners.joined(numbers)
+        decision = decide(merged, owners=numbers, unanswered=0, now_ms=0, resolve=Resolve.MAJORITY)
+        return None if decision.winner is None else decision.winner.value
 
 
-def shares(rng: random.Random, *, fallback_share: float) -> dict[str, float]:
-    """Print and return the fraction of histories in which each rule's result changed."""
-    changed = Counter(
-        rule
-        for _ in range(HISTORIES)
-        for rule in History(rng.getrandbits(64), fallback_share=fallback_share).play()
-    )
-    share = {rule: changed[rule] / HISTORIES for rule in RULES}
-    print({rule: f"{100 * part:.2f} %" for rule, part in share.items()})
-    return share
+def share_changed(rng: random.Random, *, fallback_share: float) -> float:
+    """Return the fraction of histories in which the winner changed."""
+    seeds = (rng.getrandbits(64) for _ in range(HISTORIES))
+    return sum(History(seed, fallback_share=fallback_share).play() for seed in seeds) / HISTORIES
 
 
 @pytest.mark.slow
-def test_only_kvnodes_rule_never_changes_a_full_read_without_a_new_write(
-    rng: random.Random,
-) -> None:
-    share = shares(rng, fallback_share=0)
-    assert share["facts"] == 0, share
-    assert share["copies"] > 0.03, share
-    assert share["newest"] > 0.02, share
+def test_full_read_never_changes_without_a_new_write(rng: random.Random) -> None:
+    assert share_changed(rng, fallback_share=0) == 0
 
 
 @pytest.mark.slow
-def test_with_fallback_coordinators_kvnodes_rule_changes_results_least_often(
-    rng: random.Random,
-) -> None:
-    share = shares(rng, fallback_share=0.1)
-    assert share["facts"] < 0.03, share
-    assert share["copies"] > 2 * share["facts"], share
-    assert share["newest"] > 2 * share["facts"], share
+def test_handoff_from_a_fallback_coordinator_rarely_changes_a_full_read(rng: random.Random) -> None:
+    assert 0 < share_changed(rng, fallback_share=0.1) < 0.03
 
 
 @given(histories, st.lists(st.tuples(st.integers(0, 2), st.integers(0, 2)), max_size=12))
@@ -223,19 +169,6 @@ def test_missing_replica_cannot_overturn_a_result_that_is_not_provisional(owners
 def _decided(record: Record, *, unanswered: int = 0) -> Decision:
     owners = (*range(OWNERS), MISSING_REPLICA)
     return decide(record, owners=owners, unanswered=unanswered, now_ms=0, resolve=Resolve.MAJORITY)
-
-
-def _most(votes: list[Version], merged: Record) -> bytes | None:
-    if not merged.versions:
-        return None
-    if not votes:
-        return max(merged.versions, key=_age).value
-    tally = Counter(version.dot for version in votes)
-    return max(votes, key=lambda version: (tally[version.dot], _age(version))).value
-
-
-def _age(version: Version) -> tuple[int, Dot]:
-    return version.timestamp, version.dot
 
 
 def test_joining_in_any_order_gives_the_same_votes(rng: random.Random) -> None:

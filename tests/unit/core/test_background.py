@@ -17,6 +17,7 @@ from kvnode.core.node import Turn
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.versions.record import encode
 from tests.support.core.services import tick
+from tests.support.core.single_node import single_node
 from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import (
     KEY,
@@ -29,7 +30,6 @@ from tests.unit.core.builders import (
     topology,
     version,
 )
-from tests.unit.core.test_node import Life
 
 TOPOLOGY = topology()
 PEER = 2
@@ -39,8 +39,8 @@ class Jobs:
     """The background services of a node that has no store."""
 
     def __init__(self) -> None:
-        self.life = Life(actor=9)
-        node = self.life.node
+        self.host = single_node(actor=9)
+        node = self.host.node
         self.replica, self.background, self.trees = (
             node.replica,
             node.background,
@@ -48,7 +48,7 @@ class Jobs:
         )
 
     def requested(self, *requests) -> Turn:
-        return self.life.turn(BackgroundRequests(PEER, requests))
+        return self.host.turn(BackgroundRequests(PEER, requests))
 
     def rebuild_scans(self, out: Outbox) -> list[Scan]:
         owner_of = self.background.registry.owner_of
@@ -95,7 +95,7 @@ def test_scan_result_is_routed_to_the_responder_that_requested_it() -> None:
     out = each.requested(KeysRequest(5, partition, b"", b"", 8)).out
     (scan,) = [scan for scan in out.scans if scan.family is Family.RECORDS]
     data = encode(KEY, record(version("a1")))
-    out = each.life.turn(Scanned(scan.id, [(KEY, data)])).out
+    out = each.host.turn(Scanned(scan.id, [(KEY, data)])).out
     (reported,) = out.peers[PEER]
     assert isinstance(reported, KeysResponse)
     assert reported.keys == (KEY,)
@@ -128,7 +128,7 @@ def test_unknown_trees_are_rebuilt_one_at_a_time_and_tombstones_are_indexed() ->
         (scan,) = each.rebuild_scans(due(each, at(number * 10_000)))
         # The previous scan is still in flight.
         assert each.rebuild_scans(due(each, at(number * 10_000 + 9_000))) == []
-        turn = each.life.turn(Scanned(scan.id, answer_scan(scan, {KEY: dead})))
+        turn = each.host.turn(Scanned(scan.id, answer_scan(scan, {KEY: dead})))
         put += [family for family, _, _ in turn.batch.changes]
     assert trees.unknown == ()
     assert trees.root(place, 1) != 0
@@ -141,7 +141,7 @@ def test_rebuild_of_an_unreadable_range_is_retried_after_a_minute() -> None:
     place = each.trees.partition_of(KEY)
     each.trees.mark_unknown(place)
     (scan,) = each.rebuild_scans(due(each))
-    each.life.turn(Scanned(scan.id, None))
+    each.host.turn(Scanned(scan.id, None))
     assert not each.trees.is_known(place)
     assert each.rebuild_scans(due(each, at(30_000_000))) == []
     assert len(each.rebuild_scans(due(each, at(60_000_000)))) == 1

@@ -2,21 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
-
 import pytest
 
 from kvnode.core import backlog
-from kvnode.core.backlog import Backlog, Portion
-from kvnode.core.batch import Family
-from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientOps, Event, Instant, PeerUp, Scanned, SessionId
-from kvnode.core.turns.prefetch import PrefetchKeys
-from tests.unit.core.builders import get, put
-
-NOW = Instant(1_000)
-ROOM = 100
+from kvnode.core.messages import Instant, PeerUp, Scanned
+from tests.support.core.backlog import NOW, ROOM, BacklogRig, gets, ids, name, puts
 
 
 @pytest.fixture(autouse=True)
@@ -24,75 +14,8 @@ def _small_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog, "TURN_BYTES", ROOM)
 
 
-def name(number: int) -> StorageKey:
-    return encode_key("default", b"%03d" % number)
-
-
-def plan(events: Sequence[Event]) -> PrefetchKeys:
-    """Prefetch a record for a get, a hint for a put, and records and tombstones for a slice."""
-    records: dict[StorageKey, None] = {}
-    hints: dict[bytes, None] = {}
-    tombstones: dict[StorageKey, None] = {}
-    for event in events:
-        match event:
-            case ClientOps(_, gets, puts):
-                records.update((one.key, None) for one in gets)
-                hints.update((one.key, None) for one in puts)
-            case Scanned(_, pairs):
-                tombstones.update((StorageKey(key), None) for key, _ in pairs or ())
-                records.update(tombstones)
-    return PrefetchKeys(list(records), list(hints), list(tombstones))
-
-
-class Bench:
-    """A backlog over a store whose records have the given sizes."""
-
-    def __init__(self, *sizes: int) -> None:
-        self.sizes = {name(number): size for number, size in enumerate(sizes)}
-        self.reads: list[int] = []
-        """The number of keys in each read of records or hints."""
-        self.backlog = Backlog(plan, self.read)
-
-    def read(self, family: Family, keys: Sequence[Any]) -> dict[Any, bytes | None]:
-        if family is not Family.TOMBSTONES and keys:
-            self.reads.append(len(keys))
-        return {key: bytes(self.sizes[key]) for key in keys}
-
-    def turn(self, *fresh: Event) -> Portion:
-        found = self.backlog.take(list(fresh), plan(fresh), NOW)
-        needs = plan(found.events)
-        assert found.records.keys() >= {*needs.records}
-        assert found.hints.keys() >= {*needs.hints}
-        assert found.tombstones.keys() == {*needs.tombstones}
-        return found
-
-    def turns(self, *fresh: Event) -> list[list[int]]:
-        """Run turns until the backlog is empty, and return the ids that each one handled."""
-        received = [ids(self.turn(*fresh))]
-        while self.backlog:
-            received.append(ids(self.turn()))
-        return received
-
-
-def gets(*numbers: int) -> ClientOps:
-    return ClientOps(SessionId(9), [get(id=number, key=name(number)) for number in numbers], ())
-
-
-def puts(*numbers: int) -> ClientOps:
-    return ClientOps(SessionId(9), (), [put(id=number, key=name(number)) for number in numbers])
-
-
-def ids(found: Portion) -> list[int]:
-    return [
-        one.id
-        for event in found.events
-        if isinstance(event, ClientOps)
-        for one in (*event.gets, *event.puts)
-    ]
-
-
 def test_events_that_fit_into_one_turn_are_passed_unchanged() -> None:
-    bench = Bench(*[1] * 50)
+    bench = BacklogRig(*[1] * 50)
     events = [gets(*range(50)), PeerUp(2)]
     assert bench.turn(*events).events == events
     assert not bench.backlog
@@ -100,7 +23,7 @@ def test_events_that_fit_into_one_turn_are_passed_unchanged() -> None:
 
 
 def test_events_beyond_the_byte_limit_are_spread_over_turns_in_order() -> None:
-    bench = Bench(*[60] * 12)
+    bench = BacklogRig(*[60] * 12)
     received = bench.turns(gets(*range(12)), PeerUp(2))
     assert [one for turn in received for one in turn] == [*range(12)]
     assert [len(turn) for turn in received] == [4, 4, 4]
@@ -108,19 +31,19 @@ def test_events_beyond_the_byte_limit_are_spread_over_turns_in_order() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, ROOM, 10 * ROOM])
 def test_record_of_any_size_is_eventually_handled(size: int) -> None:
-    bench = Bench(*[size] * 6)
+    bench = BacklogRig(*[size] * 6)
     for event in (gets(*range(6)), puts(*range(6))):
         assert sorted(one for turn in bench.turns(event) for one in turn) == [*range(6)]
 
 
 def test_new_event_does_not_wait_behind_the_backlog() -> None:
-    bench = Bench(*[ROOM] * 20, 1)
+    bench = BacklogRig(*[ROOM] * 20, 1)
     bench.turn(gets(*range(20)))
     assert ids(bench.turn(gets(20)))[0] == 20
 
 
 def test_oldest_deferred_event_is_always_handled_in_the_next_turn() -> None:
-    bench = Bench(*[ROOM] * 40)
+    bench = BacklogRig(*[ROOM] * 40)
     bench.turn(gets(*range(9)), puts(9))
     for number in range(10, 16):
         first = bench.backlog.first
@@ -131,14 +54,14 @@ def test_oldest_deferred_event_is_always_handled_in_the_next_turn() -> None:
 
 
 def test_slice_is_truncated_to_the_records_that_fit() -> None:
-    bench = Bench(*[ROOM] * 20)
+    bench = BacklogRig(*[ROOM] * 20)
     (received,) = bench.turn(Scanned(1, [(name(number), b"") for number in range(20)])).events
     assert received == Scanned(1, [(name(number), b"") for number in range(4)], is_cut=True)
     assert not bench.backlog
 
 
 def test_slice_whose_first_record_does_not_fit_is_deferred_to_the_next_turn() -> None:
-    bench = Bench(*[ROOM] * 20)
+    bench = BacklogRig(*[ROOM] * 20)
     slice_ = Scanned(1, [(name(number), b"") for number in range(10, 20)])
     assert ids(bench.turn(gets(*range(4)), slice_)) == [0, 1, 2, 3]
     assert bench.backlog.first is slice_
@@ -148,7 +71,7 @@ def test_slice_whose_first_record_does_not_fit_is_deferred_to_the_next_turn() ->
 
 
 def test_since_is_the_arrival_time_of_the_oldest_deferred_event() -> None:
-    bench = Bench(*[ROOM] * 9)
+    bench = BacklogRig(*[ROOM] * 9)
     assert (bench.backlog.since, bench.backlog.first) == (None, None)
     bench.turn(gets(*range(9)))
     assert bench.backlog.since == NOW

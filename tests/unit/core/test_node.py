@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
@@ -16,10 +15,8 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.batch import Family
 from kvnode.core.constants import SERVED_US
-from kvnode.core.handoff.hints import Hints
-from kvnode.core.keys import StorageKey, partition_of_key
+from kvnode.core.keys import partition_of_key
 from kvnode.core.messages import (
-    ClientOps,
     ClientWrite,
     ErrorCode,
     Event,
@@ -37,21 +34,20 @@ from kvnode.core.messages import (
     ReplicaReadReply,
     ReplicaWrite,
     ReplicaWriteReply,
-    SessionId,
     Status,
     SyncedUpTo,
     TopologyChanged,
 )
-from kvnode.core.node import Node, Turn
+from kvnode.core.node import Turn
 from kvnode.core.replica.hash_trees import fingerprint
 from kvnode.core.replica.node_clock import ClockReport, NodeClock
 from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
-from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
+from tests.support.core.host import Host
 from tests.support.core.services import TAG
+from tests.support.core.single_node import ME, SESSION, clock, ops, single_node, writes
 from tests.unit.core.builders import (
-    CLUSTER_KEY,
     KEY,
     NOW,
     SECOND_US,
@@ -69,56 +65,6 @@ from tests.unit.core.builders import (
     version,
 )
 
-ME = 1
-SESSION = SessionId(3)
-
-
-class Life:
-    """One incarnation of node 1 with an in-memory store. `turn` fetches, applies and stores."""
-
-    def __init__(self, members: int = 3, *, actor: int = 1, job_failures=None) -> None:
-        self.node = Node(
-            number=ME,
-            actor=actor,
-            topology=topology(members),
-            limits=Limits(),
-            cluster_key=CLUSTER_KEY,
-            node_clock=NodeClock(),
-            hints=Hints(bytes_max=1 << 20),
-            job_failures=job_failures,
-        )
-        self.store: dict[StorageKey, bytes] = {}
-        self.unreadable: set[StorageKey] = set()
-
-    def turn(self, *events: Event, now: Instant = NOW) -> Turn:
-        keys, hints, _ = self.node.plan(events)
-        records = {key: self.store.get(key) for key in keys if key not in self.unreadable}
-        turn = self.node.apply(
-            events,
-            records,
-            hints=dict.fromkeys(hints),
-            tombstones={},
-            unreadable=self.unreadable & set(keys),
-            now=now,
-            wall_ms=WALL_MS,
-        )
-        for family, key, value in turn.batch.changes:
-            if family is Family.RECORDS and value is not None:
-                self.store[StorageKey(key)] = value
-        return turn
-
-
-def clock(node: int, ahead_ms: int) -> PeerClock:
-    return PeerClock(node, WALL_MS + ahead_ms, NOW)
-
-
-def ops(*, gets: Sequence[object] = (), puts: Sequence[object] = ()) -> ClientOps:
-    return ClientOps(SESSION, gets, puts)  # type: ignore[arg-type]
-
-
-def writes(*names: str, sender: int = 2) -> PeerRequests:
-    return PeerRequests(sender, writes=[replica_write(record(version(n)), n) for n in names])
-
 
 def refusal(turn: Turn) -> Failure:
     [answer] = turn.out.clients[SESSION]
@@ -133,38 +79,38 @@ def refusal(turn: Turn) -> Failure:
 
 
 def test_write_acknowledgement_waits_for_the_wal_sync() -> None:
-    turn = Life().turn(writes("b1"))
+    turn = single_node().turn(writes("b1"))
     assert turn.out.held_peers == {2: [ReplicaWriteReply(3, Status.DONE, Encoded(b""))]}
     assert turn.out.peers == {}
 
 
 def test_refusal_is_sent_immediately() -> None:
     late = PeerRequests(2, writes=[replica_write(record(version("b1")), "b1", deadline_us=at(-1))])
-    turn = Life().turn(late)
+    turn = single_node().turn(late)
     assert turn.out.peers == {2: [ReplicaWriteReply(3, Status.REFUSED_LATE, Encoded(b""))]}
     assert turn.out.held_peers == {}
 
 
 def test_repair_with_id_zero_is_applied_without_a_reply() -> None:
-    life = Life()
-    turn = life.turn(PeerRequests(ME, writes=[replica_write(record(version("b1")), id=0)]))
+    host = single_node()
+    turn = host.turn(PeerRequests(ME, writes=[replica_write(record(version("b1")), id=0)]))
     assert (turn.out.peers, turn.out.held_peers) == ({}, {})
-    assert life.store[KEY] == encode(KEY, record(version("b1")))
+    assert host.stored()[KEY] == encode(KEY, record(version("b1")))
 
 
 def test_read_of_an_unsynced_write_waits_for_the_wal_sync() -> None:
-    life = Life()
+    host = single_node()
     request = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
-    dirty = life.turn(writes("b1"), request)
+    dirty = host.turn(writes("b1"), request)
     assert [reply.id for reply in dirty.out.held_peers[3]] == [5]
-    clean = life.turn(SyncedUpTo(dirty.number), request)
+    clean = host.turn(SyncedUpTo(dirty.number), request)
     assert clean.out.peers == {
-        3: [ReplicaReadReply(5, Status.DONE, Encoded(life.store[KEY]), False)]
+        3: [ReplicaReadReply(5, Status.DONE, Encoded(host.stored()[KEY]), False)]
     }
 
 
 def test_records_node_clock_and_conflicts_of_a_turn_are_written_in_one_batch() -> None:
-    turn = Life().turn(writes("b1", "c1"))
+    turn = single_node().turn(writes("b1", "c1"))
     families = [family for family, _, _ in turn.batch.changes]
     assert families.count(Family.RECORDS) == 2
     assert families.count(Family.CONFLICTS) == 1
@@ -172,10 +118,10 @@ def test_records_node_clock_and_conflicts_of_a_turn_are_written_in_one_batch() -
 
 
 def test_node_abstains_from_reads_and_writes_of_an_unreadable_record() -> None:
-    life = Life()
-    life.unreadable.add(KEY)
+    host = single_node()
+    host.engine.spaces.unreadable[Family.RECORDS, KEY] = "injected"
     request = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
-    turn = life.turn(writes("b1"), request)
+    turn = host.turn(writes("b1"), request)
     assert [reply.status for box in turn.out.peers.values() for reply in box] == [  # type: ignore[union-attr]
         Status.ABSTAINED,
         Status.ABSTAINED,
@@ -187,13 +133,13 @@ def test_node_abstains_from_reads_and_writes_of_an_unreadable_record() -> None:
 
 
 def test_replies_of_peers_and_of_this_node_reach_the_operations_that_wait_for_them() -> None:
-    life = Life()
-    requested = life.turn(PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get()]))
+    host = single_node()
+    requested = host.turn(PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get()]))
     [write_id, read_id] = [message.id for message in requested.out.peers[2]]
     [mine, shown] = requested.out.held_peers[ME]
     assert isinstance(mine, ReplicaWriteReply)
     assert isinstance(shown, ReplicaReadReply)
-    answered = life.turn(
+    answered = host.turn(
         SyncedUpTo(requested.number),
         PeerReplies(ME, writes=[mine], reads=[shown]),
         PeerReplies(2, writes=[mine._replace(id=write_id)], reads=[shown._replace(id=read_id)]),
@@ -205,20 +151,20 @@ def test_replies_of_peers_and_of_this_node_reach_the_operations_that_wait_for_th
 
 
 def test_result_of_a_forwarded_write_reaches_its_client() -> None:
-    life = Life(members=5)
-    foreign = owned_by(life.node.topology, ME, is_owner=False)
+    host = single_node(members=5)
+    foreign = owned_by(host.node.topology, ME, is_owner=False)
     up = [PeerUp(node) for node in (2, 3, 4, 5)]
-    [(owner, [sent])] = life.turn(*up, ops(puts=[put(key=foreign)])).out.peers.items()
+    [(owner, [sent])] = host.turn(*up, ops(puts=[put(key=foreign)])).out.peers.items()
     result = PutResult(sent.id, b"", (owner,), 0)
-    turn = life.turn(PeerReplies(owner, forwards=[result]))
+    turn = host.turn(PeerReplies(owner, forwards=[result]))
     assert turn.out.clients == {SESSION: [result._replace(id=8)]}
 
 
 def test_forwarded_write_is_coordinated_and_answered_to_its_sender() -> None:
-    life = Life()
-    turn = life.turn(PeerUp(2), PeerUp(3), PeerRequests(2, forwards=[put(w=3)]))
+    host = single_node()
+    turn = host.turn(PeerUp(2), PeerUp(3), PeerRequests(2, forwards=[put(w=3)]))
     assert set(turn.out.peers) == {2, 3}
-    failed = life.turn(PeerDown(3))
+    failed = host.turn(PeerDown(3))
     assert [type(message) for message in failed.out.peers[2]] == [Failure]
 
 
@@ -226,57 +172,57 @@ def test_forwarded_write_is_coordinated_and_answered_to_its_sender() -> None:
 
 
 def test_turns_are_numbered_from_one() -> None:
-    life = Life()
-    assert [life.turn().number, life.turn().number] == [1, 2]
+    host = single_node()
+    assert [host.turn().number, host.turn().number] == [1, 2]
 
 
 def test_a_turn_without_events_writes_and_sends_nothing() -> None:
-    turn = Life().turn()
+    turn = single_node().turn()
     assert not turn.batch
     assert (turn.out.peers, turn.out.clients, turn.out.held_peers) == ({}, {}, {})
 
 
 def test_background_jobs_pause_on_a_full_disk_and_recheck_every_second() -> None:
-    life = Life()
-    life.node.replica.has_reserve = False
-    turn = life.turn(PeerUp(2), clock(2, 0))  # Reaping waits for peers to confirm the clock.
+    host = single_node()
+    host.node.replica.has_reserve = False
+    turn = host.turn(PeerUp(2), clock(2, 0))  # Reaping waits for peers to confirm the clock.
     assert turn.out.scans == []
-    assert life.node.next_wake() == at(SECOND_US)
-    life.node.replica.has_reserve = True
-    assert life.turn(now=at(SECOND_US)).out.scans
+    assert host.node.next_wake() == at(SECOND_US)
+    host.node.replica.has_reserve = True
+    assert host.turn(now=at(SECOND_US)).out.scans
 
 
 def test_the_same_events_give_the_same_turn() -> None:
     events = (PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get()]), writes("b1"))
-    one, other = Life().turn(*events), Life().turn(*events)
+    one, other = single_node().turn(*events), single_node().turn(*events)
     assert one.out == other.out
     assert one.batch.changes == other.batch.changes
 
 
 def test_within_one_frame_writes_come_before_reads() -> None:
-    life = Life()
-    turn = life.turn(PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get(r=1)]))
+    host = single_node()
+    turn = host.turn(PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get(r=1)]))
     own = [message for message in turn.out.held_peers[ME] if isinstance(message, ReplicaReadReply)]
-    assert [reply.record for reply in own] == [life.store[KEY]]
+    assert [reply.record for reply in own] == [host.stored()[KEY]]
 
 
 def test_each_alarm_is_returned_once() -> None:
-    life = Life()
-    life.store[KEY] = b"\x01#"
-    life.turn(writes("b1"))
-    assert life.node.take_alarms() == ["a local record is damaged: record of 2 bytes is cut short"]
-    assert life.node.take_alarms() == []
+    host = single_node()
+    host.stored()[KEY] = b"\x01#"
+    host.turn(writes("b1"))
+    assert host.node.take_alarms() == ["a local record is damaged: record of 2 bytes is cut short"]
+    assert host.node.take_alarms() == []
 
 
 def test_a_nodes_number_is_that_of_its_replica() -> None:
-    assert Life().node.number == ME
+    assert single_node().node.number == ME
 
 
 # ---- clocks -------------------------------------------------------------------------------------
 
 
-def is_refused(life: Life, *clocks: PeerClock) -> bool:
-    turn = life.turn(PeerUp(2), PeerUp(3), *clocks, ops(puts=[put()]))
+def is_refused(host: Host, *clocks: PeerClock) -> bool:
+    turn = host.turn(PeerUp(2), PeerUp(3), *clocks, ops(puts=[put()]))
     if SESSION not in turn.out.clients:
         return False
     failure = refusal(turn)
@@ -299,47 +245,47 @@ def test_a_node_whose_clock_differs_from_most_peers_coordinates_nothing(
     ahead_ms: tuple[int, int], refused: bool
 ) -> None:
     clocks = [clock(node, ms) for node, ms in zip((2, 3), ahead_ms, strict=True)]
-    assert is_refused(Life(), *clocks) is refused
+    assert is_refused(single_node(), *clocks) is refused
 
 
 def test_node_with_clock_skew_sends_clients_no_time() -> None:
-    life = Life()
-    assert life.node.time_for_clients(WALL_MS) >> 16 >= WALL_MS
-    life.turn(PeerUp(2), PeerUp(3), clock(2, 99_000), clock(3, 99_000))
-    assert life.node.time_for_clients(WALL_MS) == 0
+    host = single_node()
+    assert host.node.time_for_clients(WALL_MS) >> 16 >= WALL_MS
+    host.turn(PeerUp(2), PeerUp(3), clock(2, 99_000), clock(3, 99_000))
+    assert host.node.time_for_clients(WALL_MS) == 0
 
 
 def test_timestamp_observed_while_the_clock_was_wrong_is_not_sent_to_clients() -> None:
-    life = Life()
-    life.node.clock.observe(Timestamp(WALL_MS + 300_000 << 16), WALL_MS + 300_000)
-    assert life.node.time_for_clients(WALL_MS) >> 16 == WALL_MS
+    host = single_node()
+    host.node.clock.observe(Timestamp(WALL_MS + 300_000 << 16), WALL_MS + 300_000)
+    assert host.node.time_for_clients(WALL_MS) >> 16 == WALL_MS
 
 
 def test_clock_of_a_down_peer_is_ignored() -> None:
-    life = Life()
-    assert is_refused(life, clock(2, 99_000), clock(3, 99_000))
-    assert is_refused(life, clock(3, 0)) is False
-    assert is_refused(life, clock(3, 99_000))
-    life.turn(PeerDown(2), PeerDown(3))
-    assert is_refused(life) is False
+    host = single_node()
+    assert is_refused(host, clock(2, 99_000), clock(3, 99_000))
+    assert is_refused(host, clock(3, 0)) is False
+    assert is_refused(host, clock(3, 99_000))
+    host.turn(PeerDown(2), PeerDown(3))
+    assert is_refused(host) is False
 
 
 # ---- topology -----------------------------------------------------------------------------------
 
 
 def test_newer_topology_takes_effect_immediately() -> None:
-    life, grown = Life(members=3), topology(5)
-    life.turn(TopologyChanged(grown))
-    assert life.node.topology is grown
+    host, grown = single_node(members=3), topology(5)
+    host.turn(TopologyChanged(grown))
+    assert host.node.topology is grown
     foreign = owned_by(grown, ME, is_owner=False)
-    assert life.node.plan([ops(gets=[get(key=foreign)])]).records == []
+    assert host.node.plan([ops(gets=[get(key=foreign)])]).records == []
 
 
 def test_write_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() -> None:
     large, small = topology(5), topology(3)
-    life = Life(members=5)
+    host = single_node(members=5)
     key = owned_by(large, ME, is_owner=False)
-    turn = life.turn(PeerUp(2), PeerUp(3), TopologyChanged(small), ops(puts=[put(key=key)]))
+    turn = host.turn(PeerUp(2), PeerUp(3), TopologyChanged(small), ops(puts=[put(key=key)]))
     [(to, [forwarded])] = turn.out.peers.items()
     assert to == ME
     assert isinstance(forwarded, ClientWrite)
@@ -349,35 +295,35 @@ def test_write_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() 
 
 def test_write_in_flight_is_sent_to_the_pending_replicas_of_a_new_topology() -> None:
     born = topology(4)
-    life = Life(members=4)
+    host = single_node(members=4)
     partition = partition_of_key(KEY, born.partition_bits)
     row = born.current_replicas(partition, 3)
     fresh = next(node for node in range(1, 5) if node not in row)
     moves = (Transfer(partition, (*row[:2], fresh), TransferStage.FILLING, 2),)
     moved = replace(born, epoch=2, transfers=moves, terms=(OwnerTerm(partition, fresh, 2),))
-    life.turn(PeerUp(2), PeerUp(3), PeerUp(4), ops(puts=[put()]))
-    turn = life.turn(TopologyChanged(moved))
+    host.turn(PeerUp(2), PeerUp(3), PeerUp(4), ops(puts=[put()]))
+    turn = host.turn(TopologyChanged(moved))
     requested = [node for node, box in turn.out.peers.items() if isinstance(box[0], ReplicaWrite)]
     assert fresh in requested
 
 
 def test_read_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() -> None:
-    life = Life(members=5)
+    host = single_node(members=5)
     key = owned_by(topology(5), ME, is_owner=False)
-    turn = life.turn(TopologyChanged(topology(3)), PeerUp(2), ops(gets=[get(key=key, r=1)]))
+    turn = host.turn(TopologyChanged(topology(3)), PeerUp(2), ops(gets=[get(key=key, r=1)]))
     assert [(to, type(request)) for to, [request] in turn.out.peers.items()] == [(ME, ReplicaRead)]
 
 
 def test_all_components_know_which_keyspaces_are_dropped() -> None:
     made, dropped, again = generations_of_carts()
-    life = Life()
+    host = single_node()
     for known, is_gone in ((made, False), (dropped, True), (again, True)):
-        life.turn(TopologyChanged(known))
+        host.turn(TopologyChanged(known))
         key = cart(made)
-        assert life.node.fallback.is_dropped(key) is is_gone
-        assert life.node.replica.is_dropped(key) is is_gone
-        assert life.node.replica.trees.is_shown(key, 1) is not is_gone
-    assert not life.node.fallback.is_dropped(cart(again))
+        assert host.node.fallback.is_dropped(key) is is_gone
+        assert host.node.replica.is_dropped(key) is is_gone
+        assert host.node.replica.trees.is_shown(key, 1) is not is_gone
+    assert not host.node.fallback.is_dropped(cart(again))
 
 
 # ---- events handled without a turn ---------------------------------------------------------------
@@ -388,29 +334,29 @@ def ack(node: int, number: int, record: bytes = b"") -> PeerReplies:
 
 
 def test_acknowledgements_are_counted_without_a_turn() -> None:
-    life = Life()
-    life.turn(PeerUp(2), PeerUp(3))
-    sent = life.turn(ops(puts=[put()])).out.peers[2]
+    host = single_node()
+    host.turn(PeerUp(2), PeerUp(3))
+    sent = host.turn(ops(puts=[put()])).out.peers[2]
     (number,) = [each.id for each in sent if isinstance(each, ReplicaWrite)]
-    own, second = (life.node.apply_acks(ack(node, number), NOW, WALL_MS) for node in (ME, 2))
+    own, second = (host.node.apply_acks(ack(node, number), NOW, WALL_MS) for node in (ME, 2))
     assert own == Outbox()
     assert second is not None
     ((answer,),) = second.clients.values()
     assert isinstance(answer, PutResult)
     assert answer.acked == (ME, 2)
-    assert life.node.apply_acks(ack(3, number), NOW, WALL_MS) == Outbox()
+    assert host.node.apply_acks(ack(3, number), NOW, WALL_MS) == Outbox()
 
 
 def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
-    life = Life()
-    life.turn(PeerUp(2), PeerUp(3))
-    (number,) = {each.id for each in life.turn(ops(puts=[put()])).out.peers[2]}
+    host = single_node()
+    host.turn(PeerUp(2), PeerUp(3))
+    (number,) = {each.id for each in host.turn(ops(puts=[put()])).out.peers[2]}
     held = encode(KEY, record(version("b1")))
     refused = PeerReplies(2, [ReplicaWriteReply(number, Status.ABSTAINED, Encoded(b""))])
     reported = PeerReplies(2, (), [ReplicaReadReply(number, Status.DONE, Encoded(b""), False)])
     for event in (ack(2, number, held), refused, reported, ack(2, TAG | 1)):
-        assert life.node.apply_acks(event, NOW, WALL_MS) is None
-    assert life.node.coordinator.in_flight == 1
+        assert host.node.apply_acks(event, NOW, WALL_MS) is None
+    assert host.node.coordinator.in_flight == 1
 
 
 # ---- anti-entropy --------------------------------------------------------------------------------
@@ -418,12 +364,12 @@ def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
 
 def test_roots_response_has_a_consistent_node_clock_and_hash_tree() -> None:
     """A write that is in the node clock but not in the root would look superseded."""
-    life = Life()
-    life.turn(PeerUp(2))
-    partition = life.node.replica.trees.partition_of(KEY)
+    host = single_node()
+    host.turn(PeerUp(2))
+    partition = host.node.replica.trees.partition_of(KEY)
     nothing = PartitionRoot(partition, 0, NodeClock().digest(partition), is_proven=True)
     request = BackgroundRequests(2, [RootsRequest(9, (nothing,))])
-    turn = life.turn(writes("a1"), request)
+    turn = host.turn(writes("a1"), request)
     (reported,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsResponse)]
     (answer,) = reported.answers
     assert ClockReport.decode(answer.report).has_seen(dot("a1"))
@@ -431,15 +377,15 @@ def test_roots_response_has_a_consistent_node_clock_and_hash_tree() -> None:
 
 
 def test_roots_request_reflects_the_state_at_the_end_of_the_turn() -> None:
-    life = Life()
-    life.turn(PeerUp(2))
-    life.node.background.schedule.kick(NOW)
-    turn = life.turn(writes("a1"))
-    partition = life.node.replica.trees.partition_of(KEY)
+    host = single_node()
+    host.turn(PeerUp(2))
+    host.node.background.schedule.kick(NOW)
+    turn = host.turn(writes("a1"))
+    partition = host.node.replica.trees.partition_of(KEY)
     (request,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsRequest)]
     (line,) = [line for line in request.lines if line.partition == partition]
-    assert line.digest == life.node.replica.node_clock.digest(partition)
-    assert line.root == fingerprint(KEY, life.store[KEY])
+    assert line.digest == host.node.replica.node_clock.digest(partition)
+    assert line.root == fingerprint(KEY, host.stored()[KEY])
 
 
 # ---- serving ------------------------------------------------------------------------------------
@@ -457,30 +403,30 @@ def test_roots_request_reflects_the_state_at_the_end_of_the_turn() -> None:
     ids=["get", "put", "write of another node's client", "its read", "a forwarded put"],
 )
 def test_node_counts_as_serving_for_one_second_after_a_client_request(event: Event) -> None:
-    life = Life(members=1)
-    assert not life.node.is_serving(NOW)
-    life.turn(event)
-    assert life.node.is_serving(Instant(NOW + SERVED_US - 1))
-    assert life.node.coordinator.in_flight > 0 or not life.node.is_serving(Instant(NOW + SERVED_US))
+    host = single_node(members=1)
+    assert not host.node.is_serving(NOW)
+    host.turn(event)
+    assert host.node.is_serving(Instant(NOW + SERVED_US - 1))
+    assert host.node.coordinator.in_flight > 0 or not host.node.is_serving(Instant(NOW + SERVED_US))
 
 
 def test_background_traffic_does_not_count_as_serving() -> None:
-    life = Life()
+    host = single_node()
     handed = replica_write(record(version("b1")), "b1")._replace(id=TAG | 1)
-    life.turn(PeerUp(2), PeerRequests(2, writes=[handed]), SyncedUpTo(1))
-    assert not life.node.is_serving(NOW)
+    host.turn(PeerUp(2), PeerRequests(2, writes=[handed]), SyncedUpTo(1))
+    assert not host.node.is_serving(NOW)
 
 
 def test_late_topology_event_does_not_undo_a_newer_topology() -> None:
     """Both topologies were applied before the turn, so the turn must use the newer one."""
     made, dropped, _ = generations_of_carts()
-    life, key = Life(), cart(made)
-    life.node.replica.follow(made)
-    life.node.replica.follow(dropped)
+    host, key = single_node(), cart(made)
+    host.node.replica.follow(made)
+    host.node.replica.follow(dropped)
     state = record(version("b1", key=key))
     written = replica_write(state, "b1", key=key, record=encode(key, state))
-    turn = life.turn(
+    turn = host.turn(
         TopologyChanged(made), PeerRequests(2, writes=[written]), TopologyChanged(dropped)
     )
-    assert life.node.topology is dropped
+    assert host.node.topology is dropped
     assert key not in {name for _, name, _ in turn.batch.changes}

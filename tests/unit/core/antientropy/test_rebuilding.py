@@ -23,7 +23,7 @@ HELD = {
 }
 
 
-class Desk:
+class RebuilderRig:
     """A replica with a TreeRebuilder and an in-memory store."""
 
     def __init__(self) -> None:
@@ -41,52 +41,52 @@ class Desk:
 
 
 def test_chunk_digests_are_built_slice_by_slice_until_no_work_remains() -> None:
-    desk = Desk()
-    sums = desk.replica.trees.sums
-    assert desk.each.next_wake() is None
+    rig = RebuilderRig()
+    sums = rig.replica.trees.sums
+    assert rig.each.next_wake() is None
     assert sums.digests(ROOM) is None
     for _ in range(2):
-        at = desk.each.next_wake()
+        at = rig.each.next_wake()
         assert at is not None
-        [scan] = desk.due(max(at, NOW))
-        assert desk.due(NOW + 10**9) == []  # The previous scan is still in flight.
-        desk.read(scan, NOW)
+        [scan] = rig.due(max(at, NOW))
+        assert rig.due(NOW + 10**9) == []  # The previous scan is still in flight.
+        rig.read(scan, NOW)
     assert sums.digests(ROOM) is not None
-    assert desk.each.next_wake() is None
+    assert rig.each.next_wake() is None
 
 
 def test_hash_trees_are_rebuilt_before_chunk_digests() -> None:
-    desk = Desk()
-    trees = desk.replica.trees
+    rig = RebuilderRig()
+    trees = rig.replica.trees
     trees.sums.digests(ROOM)
-    [scan] = desk.due(NOW)
-    desk.read(scan, NOW)
+    [scan] = rig.due(NOW)
+    rig.read(scan, NOW)
     other = next(p for p in range(8) if p != trees.partition_of(StorageKey(ROOM)))
     trees.mark_unknown(other)  # type: ignore[arg-type]
     now, starts = NOW, []
-    while (at := desk.each.next_wake()) is not None:
+    while (at := rig.each.next_wake()) is not None:
         now = max(now, at)
-        [scan] = desk.due(now)
+        [scan] = rig.due(now)
         starts.append(scan.start)
-        desk.read(scan, now)
+        rig.read(scan, now)
     assert [start.startswith(ROOM) for start in starts] == [False, True]
     assert trees.sums.digests(ROOM) is not None
 
 
 def test_under_client_load_rebuild_pauses_in_proportion_to_its_work() -> None:
-    desk = Desk()
-    desk.replica.trees.sums.digests(ROOM)
-    [scan] = desk.due(NOW, is_busy=True)
-    desk.read(scan, NOW + 4_000, is_busy=True)
-    assert desk.each.next_wake() == NOW + 16_000
+    rig = RebuilderRig()
+    rig.replica.trees.sums.digests(ROOM)
+    [scan] = rig.due(NOW, is_busy=True)
+    rig.read(scan, NOW + 4_000, is_busy=True)
+    assert rig.each.next_wake() == NOW + 16_000
 
 
 def test_digests_of_an_unreadable_collection_are_retried_later_on_request() -> None:
-    desk = Desk()
-    sums = desk.replica.trees.sums
+    rig = RebuilderRig()
+    sums = rig.replica.trees.sums
     sums.digests(ROOM)
-    [scan] = desk.due(NOW)
-    desk.each.on_scanned(Scanned(scan.id, None), tick(NOW))
-    assert desk.each.next_wake() is None
+    [scan] = rig.due(NOW)
+    rig.each.on_scanned(Scanned(scan.id, None), tick(NOW))
+    assert rig.each.next_wake() is None
     assert sums.digests(ROOM) is None
-    assert desk.each.next_wake() == NOW + 60_000_000
+    assert rig.each.next_wake() == NOW + 60_000_000

@@ -6,7 +6,7 @@ from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import WriteBatch
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
-from tests.unit.core.replica.test_hash_trees import ALIKE, BITS, key_of, partition, state
+from tests.support.core.tree_records import ALIKE, BITS, key_of, partition, state
 
 PLACE = partition(key_of("0"))
 NAMES = [str(n) for n in range(200) if partition(key_of(str(n))) == PLACE]

@@ -24,6 +24,7 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.versions.record import encode
 from tests.support.core.services import registry
+from tests.support.core.single_node import ME, ops, single_node, writes
 from tests.unit.core.builders import (
     KEY,
     SECOND_US,
@@ -35,7 +36,6 @@ from tests.unit.core.builders import (
     replica_write,
     version,
 )
-from tests.unit.core.test_node import ME, Life, ops, writes
 
 
 class Ping:
@@ -69,31 +69,31 @@ class Probe(Service):
 
 def probed(**options):
     """Return a node that has run its services once, and a probe among them."""
-    life = Life(**options)
-    probe = Probe(life.node.background.registry)
-    life.turn(PeerUp(2), PeerUp(3))
+    host = single_node(**options)
+    probe = Probe(host.node.background.registry)
+    host.turn(PeerUp(2), PeerUp(3))
     probe.runs = 0
-    return life, probe
+    return host, probe
 
 
 def test_new_service_receives_the_results_for_its_ids_without_choosing_a_prefix():
-    life, probe = probed()
-    other = Probe(life.node.background.registry)
+    host, probe = probed()
+    other = Probe(host.node.background.registry)
     scanned = Scanned(probe.new_id(), [])
     response = RootsResponse(probe.new_id(), ())
     written = ReplicaWriteReply(probe.new_id(), Status.DONE, b"")
     read = ReplicaReadReply(probe.new_id(), Status.DONE, b"", False)
-    life.turn(scanned, BackgroundResponses(2, [response]), PeerReplies(2, [written], [read]))
+    host.turn(scanned, BackgroundResponses(2, [response]), PeerReplies(2, [written], [read]))
     assert probe.received == [scanned, response, written, read]
     assert other.received == []
     assert probe.runs == 1
 
 
 def test_service_receives_the_requests_that_it_serves_with_the_records_that_it_needs():
-    life, probe = probed()
+    host, probe = probed()
     event = BackgroundRequests(2, [ping := Ping()])
-    assert life.node.plan([event]).records == [KEY]
-    life.turn(event)
+    assert host.node.plan([event]).records == [KEY]
+    host.turn(event)
     assert probe.received == [ping]
 
 
@@ -106,18 +106,18 @@ def test_registry_has_ids_for_many_more_than_sixteen_services():
 
 
 def test_late_result_for_an_earlier_process_is_ignored():
-    def first_scan(life):
-        life.node.replica.trees.mark_unknown(life.node.replica.trees.partition_of(KEY))
-        (scan,) = [each for each in life.turn().out.scans if each.family is Family.RECORDS]
+    def first_scan(host):
+        host.node.replica.trees.mark_unknown(host.node.replica.trees.partition_of(KEY))
+        (scan,) = [each for each in host.turn().out.scans if each.family is Family.RECORDS]
         return scan
 
-    earlier, life = Life(actor=1), Life(actor=3)
+    earlier, host = single_node(actor=1), single_node(actor=3)
     late = first_scan(earlier)
-    current = first_scan(life)
-    life.turn(Scanned(late.id, []))
-    assert life.node.replica.trees.unknown
-    life.turn(Scanned(current.id, []))
-    assert not life.node.replica.trees.unknown
+    current = first_scan(host)
+    host.turn(Scanned(late.id, []))
+    assert host.node.replica.trees.unknown
+    host.turn(Scanned(current.id, []))
+    assert not host.node.replica.trees.unknown
 
 
 @pytest.mark.parametrize(
@@ -135,54 +135,54 @@ def test_request_of_a_released_version_is_attributed_to_its_job(label, job):
 
 
 def test_client_operations_run_no_service_and_set_no_timer():
-    life, probe = probed()
-    due_at = life.node.background.registry.due_at
-    life.turn(PeerRequests(2, [replica_write(record(version("b1", ms=-1)), "b1")]))
+    host, probe = probed()
+    due_at = host.node.background.registry.due_at
+    host.turn(PeerRequests(2, [replica_write(record(version("b1", ms=-1)), "b1")]))
     for number in range(1, 20):
         events = [SyncedUpTo(number), ops(gets=[get()], puts=[put(id=number)])]
-        life.turn(*events, now=at(number * SERVICE_DELAY_US))
+        host.turn(*events, now=at(number * SERVICE_DELAY_US))
     assert probe.runs == 0
-    assert life.node.background.registry.due_at == due_at
+    assert host.node.background.registry.due_at == due_at
 
 
 def test_service_runs_when_its_timer_is_due():
-    life, probe = probed()
+    host, probe = probed()
     probe.wakes_at = at(700)
-    life.turn(PeerUp(2))
-    assert life.node.next_wake() == at(700)
-    life.turn(now=at(699))
+    host.turn(PeerUp(2))
+    assert host.node.next_wake() == at(700)
+    host.turn(now=at(699))
     assert probe.runs == 1
-    life.turn(now=at(700))
+    host.turn(now=at(700))
     assert probe.runs == 2
 
 
 def test_services_run_shortly_after_a_write_opens_a_conflict():
-    life, probe = probed()
+    host, probe = probed()
     conflict = record(version("b1", b"one"), version("c1", b"two"))
-    life.turn(PeerRequests(2, [replica_write(conflict, "b1")]))
-    assert life.node.replica.conflicts.open == 1
-    assert (probe.runs, life.node.next_wake()) == (0, at(SERVICE_DELAY_US))
-    life.turn(now=at(SERVICE_DELAY_US))
+    host.turn(PeerRequests(2, [replica_write(conflict, "b1")]))
+    assert host.node.replica.conflicts.open == 1
+    assert (probe.runs, host.node.next_wake()) == (0, at(SERVICE_DELAY_US))
+    host.turn(now=at(SERVICE_DELAY_US))
     assert probe.runs == 1
-    life.turn(now=at(SERVICE_DELAY_US + 1))
-    assert life.node.next_wake() > at(3 * SERVICE_DELAY_US)
+    host.turn(now=at(SERVICE_DELAY_US + 1))
+    assert host.node.next_wake() > at(3 * SERVICE_DELAY_US)
 
 
 def test_services_run_shortly_after_a_write_stores_a_hint():
-    life, _ = probed(members=5)
-    key = owned_by(life.node.topology, ME, is_owner=False)
-    owner = life.node.fallback.owners_of(key)[0]
+    host, _ = probed(members=5)
+    key = owned_by(host.node.topology, ME, is_owner=False)
+    owner = host.node.fallback.owners_of(key)[0]
     state = record(version("b1", key=key))
     write = replica_write(state, "b1", key=key, record=encode(key, state), fallback_for=owner)
-    turn = life.turn(PeerRequests(2, [write]))
+    turn = host.turn(PeerRequests(2, [write]))
     assert Family.HINTS in [family for family, _, _ in turn.batch.changes]
-    assert life.node.next_wake() == at(SERVICE_DELAY_US)
+    assert host.node.next_wake() == at(SERVICE_DELAY_US)
 
 
 def test_services_run_in_the_turn_that_finds_a_damaged_record():
-    life, probe = probed()
-    life.store[KEY] = b"xx"
-    life.turn(writes("b1"))
+    host, probe = probed()
+    host.stored()[KEY] = b"xx"
+    host.turn(writes("b1"))
     assert probe.runs == 1
 
 
@@ -198,18 +198,18 @@ def test_services_run_in_the_turn_that_finds_a_damaged_record():
     ids=["deliver hints", "repair", "change the topology"],
 )
 def test_operator_command_runs_the_services_in_the_next_turn_of_a_client(command):
-    life, probe = probed()
-    command(life.node)
-    life.turn(ops(gets=[get()]))
+    host, probe = probed()
+    command(host.node)
+    host.turn(ops(gets=[get()]))
     assert probe.runs == 1
 
 
 def test_only_services_that_need_no_disk_space_run_while_the_disk_is_full():
-    life, probe = probed()
-    life.node.replica.has_reserve = False
+    host, probe = probed()
+    host.node.replica.has_reserve = False
     probe.wakes_at = at(5)
-    life.turn(PeerUp(2))
-    assert (probe.runs, life.node.next_wake()) == (0, at(SECOND_US))
+    host.turn(PeerUp(2))
+    assert (probe.runs, host.node.next_wake()) == (0, at(SECOND_US))
     probe.needs_disk_space = False
-    life.turn(now=at(SECOND_US))
+    host.turn(now=at(SECOND_US))
     assert probe.runs == 1

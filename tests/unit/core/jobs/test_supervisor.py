@@ -34,9 +34,9 @@ from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.member_status import MemberStatus
+from tests.support.core.single_node import single_node
 from tests.support.processes.buggy_node import COMPONENTS, PlantedBug
 from tests.unit.core.builders import KEY, SECOND_US, at, record, replica_write, topology, version
-from tests.unit.core.test_node import Life
 
 PEER = 2
 RESUMES_AT = at(10 * SECOND_US)
@@ -45,7 +45,7 @@ NEXT_TOPOLOGY = replace(topology(3), epoch=topology(3).epoch + 1)
 
 def id_of(service: str) -> int:
     """Return an id of one of a node's services. Services have the same tags on every node."""
-    return getattr(Life().node.background, service)._new_id()
+    return getattr(single_node().node.background, service)._new_id()
 
 
 REPAIR = replica_write(record(version("a1")), id=id_of("schedule"))
@@ -90,7 +90,7 @@ def raise_bug(*_, **__):
 
 
 def with_paused(job):
-    return Life(job_failures={job: JobFailure(1, RESUMES_AT, "PlantedBug")})
+    return single_node(job_failures={job: JobFailure(1, RESUMES_AT, "PlantedBug")})
 
 
 def sent(turn, peer=PEER):
@@ -101,7 +101,7 @@ def sent(turn, peer=PEER):
 def test_an_exception_is_attributed_to_its_job(monkeypatch, job, owner, method, event):
     monkeypatch.setattr(owner, method, raise_bug)
     with pytest.raises(JobFailed) as failed:
-        Life().turn(event)
+        single_node().turn(event)
     assert failed.value.job is job
     assert isinstance(failed.value.__cause__, PlantedBug)
 
@@ -109,38 +109,38 @@ def test_an_exception_is_attributed_to_its_job(monkeypatch, job, owner, method, 
 @each_bug
 def test_a_paused_job_is_not_called_until_it_resumes(monkeypatch, job, owner, method, event):
     monkeypatch.setattr(owner, method, raise_bug)
-    life = with_paused(job)
-    life.turn(event)
-    assert life.node.next_wake() <= RESUMES_AT
+    host = with_paused(job)
+    host.turn(event)
+    assert host.node.next_wake() <= RESUMES_AT
     with pytest.raises(JobFailed):
-        life.turn(now=RESUMES_AT)
-        life.turn(event, now=RESUMES_AT)
+        host.turn(now=RESUMES_AT)
+        host.turn(event, now=RESUMES_AT)
 
 
 def test_an_exception_in_a_clients_write_is_not_blamed_on_a_job(monkeypatch):
     monkeypatch.setattr(Replica, "on_write", raise_bug)
     with pytest.raises(PlantedBug):
-        Life().turn(PeerRequests(PEER, [REPAIR._replace(id=3)], (), ()))
+        single_node().turn(PeerRequests(PEER, [REPAIR._replace(id=3)], (), ()))
 
 
 def test_requests_for_a_paused_job_are_refused_while_other_jobs_are_served():
-    life = with_paused(JobName.ANTI_ENTROPY)
+    host = with_paused(JobName.ANTI_ENTROPY)
     requests = BackgroundRequests(
         PEER, [RootsRequest(1, ()), StateRequest(2, KEY, topology(3).epoch, b"")]
     )
-    replies = sent(life.turn(requests, PeerRequests(PEER, [REPAIR], (), ())))
+    replies = sent(host.turn(requests, PeerRequests(PEER, [REPAIR], (), ())))
     assert RootsResponse(1, ()) in replies
     assert ReplicaWriteReply(REPAIR.id, Status.REFUSED_LOAD, b"") in replies
     assert [reply.is_known for reply in replies if isinstance(reply, StateResponse)] == [True]
-    assert KEY not in life.store
-    life.turn(PeerRequests(PEER, [HINT], (), ()))
-    assert KEY in life.store
+    assert KEY not in host.stored()
+    host.turn(PeerRequests(PEER, [HINT], (), ()))
+    assert KEY in host.stored()
 
 
 def test_a_resumed_job_learns_of_the_peers_and_the_topology_that_it_missed():
-    life = with_paused(JobName.REBALANCING)
-    life.turn(PeerUp(2), PeerUp(3), TopologyChanged(NEXT_TOPOLOGY), PeerDown(3))
-    turn = life.turn(now=RESUMES_AT)
+    host = with_paused(JobName.REBALANCING)
+    host.turn(PeerUp(2), PeerUp(3), TopologyChanged(NEXT_TOPOLOGY), PeerDown(3))
+    turn = host.turn(now=RESUMES_AT)
     epochs = {
         peer: [each.epoch for each in sent(turn, peer) if isinstance(each, MemberStatus)]
         for peer in (2, 3)
@@ -149,10 +149,10 @@ def test_a_resumed_job_learns_of_the_peers_and_the_topology_that_it_missed():
 
 
 def test_a_member_cannot_finish_leaving_while_settling_is_paused():
-    def claims_to_keep_data(life):
-        turn = life.turn(TopologyChanged(NEXT_TOPOLOGY), PeerUp(PEER))
+    def claims_to_keep_data(host):
+        turn = host.turn(TopologyChanged(NEXT_TOPOLOGY), PeerUp(PEER))
         (status,) = [each for each in sent(turn) if isinstance(each, MemberStatus)]
         return status.keeps
 
     assert claims_to_keep_data(with_paused(JobName.SETTLING))
-    assert not claims_to_keep_data(Life())
+    assert not claims_to_keep_data(single_node())

@@ -26,7 +26,7 @@ SESSION = SessionId(4)
 CLUSTER = topology(3)
 
 
-class Desk:
+class ForwardsRig:
     """Node 1 of three, which has forwarded a write to node 2."""
 
     def __init__(self) -> None:
@@ -56,56 +56,56 @@ class Desk:
 
 
 def test_forwarded_write_gets_a_new_id_and_its_result_has_the_clients_id() -> None:
-    desk = Desk()
-    assert desk.ops.out.peers == {2: [put(id=1)]}
-    desk.forwards.on_reply(1, desk.op, 2, PutResult(1, b"", (2, 3), 0))
-    assert desk.answers == [PutResult(8, b"", (2, 3), 0)]
-    assert desk.ops.table == {}
+    rig = ForwardsRig()
+    assert rig.ops.out.peers == {2: [put(id=1)]}
+    rig.forwards.on_reply(1, rig.op, 2, PutResult(1, b"", (2, 3), 0))
+    assert rig.answers == [PutResult(8, b"", (2, 3), 0)]
+    assert rig.ops.table == {}
 
 
 def test_write_refused_for_a_stale_epoch_is_restarted() -> None:
-    desk = Desk()
-    desk.follow()
-    desk.refuse(2)
-    assert (desk.begun, desk.answers, desk.ops.table) == ([(SESSION, put())], [], {})
+    rig = ForwardsRig()
+    rig.follow()
+    rig.refuse(2)
+    assert (rig.begun, rig.answers, rig.ops.table) == ([(SESSION, put())], [], {})
 
 
 def test_stale_epoch_refusal_without_a_newer_topology_fails_the_write() -> None:
-    desk = Desk()
-    desk.refuse(2)
-    [failure] = desk.answers
+    rig = ForwardsRig()
+    rig.refuse(2)
+    [failure] = rig.answers
     assert isinstance(failure, Failure)
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
 
 
 def test_write_rejected_by_an_older_node_tries_each_other_replica_then_fails() -> None:
-    desk = Desk()
+    rig = ForwardsRig()
     for node in (2, 3):
-        desk.replica.peer_levels.record(node, FeatureLevel.V0_1)
+        rig.replica.peer_levels.record(node, FeatureLevel.V0_1)
     fault = Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED, "flags 8", 0, ())
-    desk.forwards.on_reply(1, desk.op, 2, fault)
-    assert desk.ops.out.peers == {2: [put(id=1)], 3: [put(id=1)]}
-    assert not desk.answers
-    desk.forwards.on_reply(1, desk.op, 3, fault)
-    [answer] = desk.answers
+    rig.forwards.on_reply(1, rig.op, 2, fault)
+    assert rig.ops.out.peers == {2: [put(id=1)], 3: [put(id=1)]}
+    assert not rig.answers
+    rig.forwards.on_reply(1, rig.op, 3, fault)
+    [answer] = rig.answers
     assert isinstance(answer, Failure)
     assert (answer.code, answer.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
 
 
 def test_write_rejected_by_a_current_node_returns_that_error_to_the_client() -> None:
-    desk = Desk()
+    rig = ForwardsRig()
     fault = Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED, "not an integer", 0, ())
-    desk.forwards.on_reply(1, desk.op, 2, fault)
-    assert desk.answers == [fault._replace(id=put().id)]
-    assert [*desk.ops.out.peers] == [2]
+    rig.forwards.on_reply(1, rig.op, 2, fault)
+    assert rig.answers == [fault._replace(id=put().id)]
+    assert [*rig.ops.out.peers] == [2]
 
 
 def test_write_forwarded_to_a_suspect_node_is_sent_to_another_with_the_same_id() -> None:
-    desk = Desk()
-    desk.ops.suspects.add(2)
-    desk.forwards.on_suspect(1, desk.op)
-    assert desk.ops.out.peers[3] == [put(id=1)]
-    desk.follow()
-    desk.refuse(3)
-    assert desk.ops.out.peers[3] == [put(id=1)] * 2
-    assert (desk.begun, desk.answers) == ([], [])
+    rig = ForwardsRig()
+    rig.ops.suspects.add(2)
+    rig.forwards.on_suspect(1, rig.op)
+    assert rig.ops.out.peers[3] == [put(id=1)]
+    rig.follow()
+    rig.refuse(3)
+    assert rig.ops.out.peers[3] == [put(id=1)] * 2
+    assert (rig.begun, rig.answers) == ([], [])

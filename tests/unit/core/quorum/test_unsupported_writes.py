@@ -5,16 +5,7 @@ from __future__ import annotations
 from kvnode.core.features import FeatureLevel
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
-
-KEY = b"#k"
-
-
-def count(world: Cluster, client: Client, by: int) -> tuple[str | None, bytes]:
-    """Increment the counter through a client, and return the outcome and the new value."""
-    received: list[tuple[str | None, bytes]] = []
-    client.add(KEY, by, then=lambda *reported: received.append(reported[-2:]))
-    world.run(10_000_000, until=lambda: bool(received))
-    return received[0]
+from tests.support.core.simulated_counter import count
 
 
 def test_increments_are_refused_while_a_member_does_not_support_counters() -> None:

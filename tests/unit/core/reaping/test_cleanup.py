@@ -16,7 +16,7 @@ from kvproto import counter_writers
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.keys import storage_key
-from tests.unit.core.quorum.test_unsupported_writes import KEY, count
+from tests.support.core.simulated_counter import KEY, count
 
 STORED = storage_key("default", KEY)
 LIMITS = replace(Limits(), max_skew_ms=500, cleanup_grace_ms=1_000, exchange_interval_ms=1_000)

@@ -10,7 +10,7 @@ import pytest
 from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import TREE_RING, TREE_STEP
-from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
+from kvnode.core.keys import Partition
 from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,
     GROUPS,
@@ -21,9 +21,10 @@ from kvnode.core.replica.hash_trees import (
 )
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.ring.types import DroppedKeyspace
-from kvnode.core.versions.dvvset import Context, Record
+from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from tests.support.core.exchanges import three_owners
+from tests.support.core.tree_records import ALIKE, BITS, key_of, partition, state
 from tests.unit.core.builders import (
     cart,
     context,
@@ -34,21 +35,7 @@ from tests.unit.core.builders import (
     version,
 )
 
-BITS = 4
-ALIKE = {"default": 3, "other": 3}
 MIXED = {"default": 3, "single": 1}
-
-
-def key_of(name: str, keyspace: str = "default") -> StorageKey:
-    return encode_key(keyspace, name.encode())
-
-
-def state(key: StorageKey, *names: str, seen: Context | None = None) -> bytes:
-    return encode(key, record(*(version(name, key=key) for name in names), seen=seen))
-
-
-def partition(key: StorageKey) -> Partition:
-    return partition_of_key(key, BITS)
 
 
 def holding(*names: str, n_of: dict[str, int] = ALIKE) -> HashTrees:

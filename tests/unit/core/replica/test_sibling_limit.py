@@ -15,6 +15,7 @@ from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced, iden
 from kvnode.core.versions.dvvset import Context, Record, covers
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import decode
+from tests.support.core.replica import ReplicaRig
 from tests.unit.core.builders import (
     KEY,
     SIBLINGS,
@@ -26,7 +27,6 @@ from tests.unit.core.builders import (
     version,
     write_id,
 )
-from tests.unit.core.replica.test_replica import Owner
 
 
 def crowd(count: int = SIBLINGS_KEPT) -> Record:
@@ -34,14 +34,14 @@ def crowd(count: int = SIBLINGS_KEPT) -> Record:
     return record(*(version(f"b{n}", ms=n, is_explicit=True) for n in range(1, count + 1)))
 
 
-def logged(owner: Owner) -> list[str]:
+def logged(owner: ReplicaRig) -> list[str]:
     entries = [decode_entry(*pair) for pair in owner.changed(Family.CONFLICT_LOG) if pair[1]]
     assert all(entry.rule.startswith("newer; the key had more") for entry in entries)
     return [names(entry.loser)[0] for entry in entries]
 
 
-def roomy(held: Record) -> Owner:
-    owner = Owner().holding(held)
+def roomy(held: Record) -> ReplicaRig:
+    owner = ReplicaRig().holding(held)
     owner.replica.conflicts = ConflictLog(bytes_max=1 << 20)
     return owner
 
@@ -118,7 +118,7 @@ def test_sibling_evicted_by_another_replica_is_logged_but_an_overwritten_one_is_
 
 
 def test_no_sibling_is_evicted_if_the_conflict_log_is_full() -> None:
-    owner = Owner().holding(crowd())
+    owner = ReplicaRig().holding(crowd())
     owner.coordinate(ms=99, is_explicit=True)
     assert len(owner.held().versions) == SIBLINGS_KEPT + 1
 

@@ -8,6 +8,7 @@ from kvnode.core.messages import Status
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Vote
 from kvnode.core.versions.record import decode, encode
 from tests.support.core.c_writes import c_accept, c_put, needs_c
+from tests.support.core.replica import ReplicaRig
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -19,7 +20,6 @@ from tests.unit.core.builders import (
     tombstone,
     version,
 )
-from tests.unit.core.replica.test_replica import Owner
 
 pytestmark = needs_c
 
@@ -93,7 +93,7 @@ def test_c_applies_a_put_that_replaces_the_stored_version(write) -> None:
 
 
 def test_replica_does_not_decode_a_put_that_c_has_applied() -> None:
-    owner = Owner()
+    owner = ReplicaRig()
     owner.begin()
     assert owner.replica.coordinate(put(), NOW).change is None
     partition = owner.replica.trees.partition_of(KEY)
@@ -103,7 +103,7 @@ def test_replica_does_not_decode_a_put_that_c_has_applied() -> None:
 
 
 def test_late_write_and_full_disk_are_left_to_python() -> None:
-    owner = Owner()
+    owner = ReplicaRig()
     owner.begin()
     late = owner.replica.coordinate(put(), at(5 * SECOND_US))
     assert late.change.record.votes == ()

@@ -8,15 +8,15 @@ from kvnode.core.messages import Status, WriteKind
 from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode
+from tests.support.core.replica import PARTITION, ReplicaRig
 from tests.unit.core.builders import KEY, context, dot, names, record, tombstone, version
-from tests.unit.core.replica.test_replica import PARTITION, Owner
 
 LONE = record(version("b1"))
 SIBLINGS = record(version("b1"), version("c1"))
 DELETED = record(tombstone("b2"), seen=context("b2"))
 
 
-def copy(owner: Owner, data: Encoded) -> bool:
+def copy(owner: ReplicaRig, data: Encoded) -> bool:
     owner.begin()
     has_room = store_streamed(owner.replica, KEY, data)
     owner.end()
@@ -29,7 +29,7 @@ def copy(owner: Owner, data: Encoded) -> bool:
 def test_streamed_record_has_the_same_effect_as_a_repair(
     held: Record, sent: Record, seen: str
 ) -> None:
-    copied, repaired = Owner(), Owner()
+    copied, repaired = ReplicaRig(), ReplicaRig()
     for owner in (copied, repaired):
         if held.versions:
             owner.holding(held)
@@ -43,13 +43,13 @@ def test_streamed_record_has_the_same_effect_as_a_repair(
 
 
 def test_damaged_streamed_record_is_skipped() -> None:
-    owner, data = Owner(), encode(KEY, LONE)
+    owner, data = ReplicaRig(), encode(KEY, LONE)
     assert copy(owner, Encoded(data[:-1] + bytes((data[-1] ^ 1,))))
     assert owner.held() == EMPTY
 
 
 def test_only_streamed_deletes_are_accepted_when_the_disk_is_full() -> None:
-    owner = Owner()
+    owner = ReplicaRig()
     owner.replica.refuses = Status.REFUSED_FULL
     for state in (LONE, SIBLINGS):
         assert not copy(owner, encode(KEY, state))

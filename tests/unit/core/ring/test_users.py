@@ -9,7 +9,7 @@ from kvnode.core.ring.changes import changed
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.user_changes import AlterUser, CreateUser, RemoveUser, with_user
 from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, users_by_name
-from tests.unit.core.ring.test_changes import born
+from tests.support.core.topologies import born
 
 READ, WRITE, ADMIN = Role.READ, Role.WRITE, Role.ADMIN
 

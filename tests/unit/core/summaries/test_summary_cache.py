@@ -21,7 +21,7 @@ A, B, C = (encode_key("default", name, MEMBER_MARK + b"z") for name in (b"a", b"
 SIZE, FIRST = Question(), Question(position=0)
 
 
-class Desk:
+class SummaryCacheRig:
     """A replica with summaries and an in-memory store. Members sort by their values."""
 
     def __init__(self, most_bytes=1 << 20):
@@ -70,51 +70,51 @@ class Desk:
 @pytest.mark.parametrize("slice_keys", [1, 3, 100])
 def test_answers_are_exact_whenever_records_change(rng, monkeypatch, slice_keys):
     monkeypatch.setattr(cache, "SUMMARY_SLICE", slice_keys)
-    desk, newest = Desk(), {}
+    rig, newest = SummaryCacheRig(), {}
 
     def change():
         for _ in range(3):
             name, times = b"%d" % rng.randrange(30), rng.sample(range(1, 9), rng.randrange(3))
             siblings = [(ms, rng.choice([None, b"p", b"q", b"r"])) for ms in times]
-            desk.write(A + name, *siblings)
-            desk.write(rng.choice([B, A[:-1] + b"i"]) + name, (9, b"of another key or letter"))
+            rig.write(A + name, *siblings)
+            rig.write(rng.choice([B, A[:-1] + b"i"]) + name, (9, b"of another key or letter"))
             newest[b"z" + name] = max(siblings, default=(0, None))
 
     for cleared_ms in [0, 3, 1, 5] * 8:
         watermark = stamp(cleared_ms)
-        assert desk.ask(A, FIRST, watermark) is None
-        desk.build(change)
+        assert rig.ask(A, FIRST, watermark) is None
+        rig.build(change)
         places = sorted(v + name for name, (ms, v) in newest.items() if v and ms > cleared_ms)
-        other = Desk()
-        other.stored = desk.stored
-        assert desk.ask(A, SIZE, watermark) == other.built(A, SIZE, watermark)
+        other = SummaryCacheRig()
+        other.stored = rig.stored
+        assert rig.ask(A, SIZE, watermark) == other.built(A, SIZE, watermark)
         for start, end in [(b"", b""), (b"q", b""), (b"pz2", b"rz1"), (b"r", b"q")]:
             inside = [each for each in places if start <= each < (end or b"~")]
             expected = [None, *inside, *inside, None]
             for position, place in enumerate(expected, -len(inside) - 1):
-                answer = desk.ask(A, Question(start, end, position), watermark)
+                answer = rig.ask(A, Question(start, end, position), watermark)
                 assert (answer.total, answer.place) == (len(inside), place)
 
 
 def test_the_fingerprint_changes_with_the_order_even_if_the_size_does_not():
-    desk = Desk()
-    desk.fill(A, 3)
-    before = desk.built(A)
-    desk.write(A + b"0001", (2, b"w"))
-    assert desk.ask(A).total == 3 and desk.ask(A).fingerprint != before.fingerprint
-    desk.write(A + b"0001", (3, b"v"))
-    assert desk.ask(A) == before
+    rig = SummaryCacheRig()
+    rig.fill(A, 3)
+    before = rig.built(A)
+    rig.write(A + b"0001", (2, b"w"))
+    assert rig.ask(A).total == 3 and rig.ask(A).fingerprint != before.fingerprint
+    rig.write(A + b"0001", (3, b"v"))
+    assert rig.ask(A) == before
 
 
 def test_a_busy_node_rests_between_slices_and_a_large_key_does_not_hold_up_another():
-    desk, out = Desk(), Outbox()
-    desk.fill(A, 2 * cache.SUMMARY_SLICE + 1)
-    assert desk.ask(A) is desk.ask(B) is None
-    desk.cache.on_time(tick(out=out))
-    scanned = Scanned(out.scans[0].id, answer_scan(out.scans[0], desk.stored))
-    desk.cache.on_scanned(scanned, tick(NOW + 100, is_busy=True))
-    assert desk.ask(A) is None and desk.cache.next_wake() > NOW + 100
-    desk.cache.on_time(tick(desk.cache.next_wake(), out))
+    rig, out = SummaryCacheRig(), Outbox()
+    rig.fill(A, 2 * cache.SUMMARY_SLICE + 1)
+    assert rig.ask(A) is rig.ask(B) is None
+    rig.cache.on_time(tick(out=out))
+    scanned = Scanned(out.scans[0].id, answer_scan(out.scans[0], rig.stored))
+    rig.cache.on_scanned(scanned, tick(NOW + 100, is_busy=True))
+    assert rig.ask(A) is None and rig.cache.next_wake() > NOW + 100
+    rig.cache.on_time(tick(rig.cache.next_wake(), out))
     assert [scan.start for scan in out.scans] == [A, B]
 
 
@@ -122,59 +122,59 @@ def test_a_busy_node_rests_between_slices_and_a_large_key_does_not_hold_up_anoth
 @pytest.mark.parametrize(("most_bytes", "most"), [(16_000, 100), (1 << 20, 2)])
 def test_the_least_recently_used_summary_is_dropped(monkeypatch, most_bytes, most):
     monkeypatch.setattr(cache, "SUMMARIES_MAX", most)
-    desk = Desk(most_bytes)
+    rig = SummaryCacheRig(most_bytes)
     for prefix in (A, B, A, C):
-        desk.fill(prefix, 100)
-        assert desk.built(prefix, FIRST).total == 100
-        assert desk.cache.size <= most_bytes
-    assert [desk.cache.has(each, 0) for each in (A, B, C)] == [True, False, True]
+        rig.fill(prefix, 100)
+        assert rig.built(prefix, FIRST).total == 100
+        assert rig.cache.size <= most_bytes
+    assert [rig.cache.has(each, 0) for each in (A, B, C)] == [True, False, True]
 
 
 @pytest.mark.threshold("Limits.summary_bytes", lowered=True)
 def test_a_key_that_outgrows_the_memory_keeps_its_size_and_regains_its_order_when_it_shrinks():
-    desk = Desk(8_000)
-    assert desk.built(A, FIRST).total == 0
-    desk.fill(A, 200)
-    assert desk.ask(A, FIRST) is None and desk.build() == 0
-    assert desk.ask(A).total == 200 and desk.cache.size < 2_000
+    rig = SummaryCacheRig(8_000)
+    assert rig.built(A, FIRST).total == 0
+    rig.fill(A, 200)
+    assert rig.ask(A, FIRST) is None and rig.build() == 0
+    assert rig.ask(A).total == 200 and rig.cache.size < 2_000
     for number in range(150):
-        desk.write(A + b"%04d" % number)
-    assert desk.built(A, FIRST)[1:] == (50, b"vz0150")
+        rig.write(A + b"%04d" % number)
+    assert rig.built(A, FIRST)[1:] == (50, b"vz0150")
 
 
 @pytest.mark.parametrize("is_built", [False, True])
 @pytest.mark.parametrize("cause", ["cleared", "cleaned", "damaged"])
 def test_a_summary_is_discarded_when_records_vanish_without_a_commit(cause, is_built):
-    desk, key = Desk(), A + b"0001"
-    desk.fill(A, 3)
+    rig, key = SummaryCacheRig(), A + b"0001"
+    rig.fill(A, 3)
 
     def remove():
-        desk.replica.begin({key: desk.stored[key][:-1] + b"?"}, frozenset(), WALL_MS)
+        rig.replica.begin({key: rig.stored[key][:-1] + b"?"}, frozenset(), WALL_MS)
         if cause == "cleared":
-            desk.replica.clear(desk.replica.trees.partition_of(key))
+            rig.replica.clear(rig.replica.trees.partition_of(key))
         elif cause == "cleaned":
-            desk.replica.clean(key, desk.stored[key])
+            rig.replica.clean(key, rig.stored[key])
         else:
-            desk.replica.replace_damaged(key, record(version("a1", key=key)))
+            rig.replica.replace_damaged(key, record(version("a1", key=key)))
 
-    desk.ask(A, FIRST)
+    rig.ask(A, FIRST)
     if is_built:
-        desk.build()
+        rig.build()
         remove()
     else:
-        desk.build(remove)
-    assert not desk.cache.has(A, 0) and desk.cache.size == 0
+        rig.build(remove)
+    assert not rig.cache.has(A, 0) and rig.cache.size == 0
 
 
 def test_a_replica_with_a_damaged_member_gives_no_answer():
-    desk = Desk()
-    desk.fill(A, 3)
-    desk.stored[A + b"0001"] = desk.stored[A + b"0001"][:-1] + b"?"
-    assert desk.built(A) is None
+    rig = SummaryCacheRig()
+    rig.fill(A, 3)
+    rig.stored[A + b"0001"] = rig.stored[A + b"0001"][:-1] + b"?"
+    assert rig.built(A) is None
 
 
 def test_an_unproven_replica_gives_no_answer():
-    desk = Desk()
-    assert desk.built(A).total == 0
-    desk.replica.mark_unproven([desk.replica.trees.partition_of(A)])
-    assert desk.ask(A) is None
+    rig = SummaryCacheRig()
+    assert rig.built(A).total == 0
+    rig.replica.mark_unproven([rig.replica.trees.partition_of(A)])
+    assert rig.ask(A) is None

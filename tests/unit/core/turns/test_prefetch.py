@@ -13,8 +13,8 @@ from kvnode.core.messages import (
     SyncedUpTo,
 )
 from kvnode.core.turns.prefetch import PrefetchKeys
+from tests.support.core.single_node import ME, clock, ops, single_node
 from tests.unit.core.builders import KEY, at, get, owned_by, put, record, replica_write, version
-from tests.unit.core.test_node import ME, Life, clock, ops
 
 
 def test_each_key_that_a_turn_may_touch_is_fetched_once() -> None:
@@ -29,17 +29,23 @@ def test_each_key_that_a_turn_may_touch_is_fetched_once() -> None:
         ops(gets=[get(key=others[2]), get()], puts=[put(key=others[3]), put()]),
         SyncedUpTo(1),
     ]
-    assert Life().node.plan(events).records == [KEY, others[0], others[1], others[2], others[3]]
+    assert single_node().node.plan(events).records == [
+        KEY,
+        others[0],
+        others[1],
+        others[2],
+        others[3],
+    ]
 
 
 def test_client_requests_for_keys_of_other_nodes_fetch_no_record() -> None:
-    life = Life(members=5)
-    owned = owned_by(life.node.topology, ME, is_owner=True)
-    foreign = owned_by(life.node.topology, ME, is_owner=False)
+    host = single_node(members=5)
+    owned = owned_by(host.node.topology, ME, is_owner=True)
+    foreign = owned_by(host.node.topology, ME, is_owner=False)
     event = ops(gets=[get(key=owned), get(key=foreign)], puts=[put(key=foreign)])
-    assert life.node.plan([event]).records == [owned]
+    assert host.node.plan([event]).records == [owned]
 
 
 def test_replies_and_peer_events_prefetch_nothing() -> None:
     events: list[Event] = [PeerReplies(2), PeerUp(2), PeerDown(2), clock(2, 1)]
-    assert Life().node.plan(events) == PrefetchKeys([], [], [])
+    assert single_node().node.plan(events) == PrefetchKeys([], [], [])

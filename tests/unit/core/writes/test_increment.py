@@ -5,68 +5,24 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ClientWrite
-from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.dvvset import EMPTY, Dot, Record
-from kvnode.core.versions.hlc import HybridClock
+from kvnode.core.versions.dvvset import EMPTY, Dot
 from kvnode.core.versions.types.counter import (
     COUNTER,
     CounterBase,
     CounterState,
     WriterTotal,
-    encode,
     merge,
 )
 from kvnode.core.writes.counters import restart_id
-from kvnode.core.writes.increment import Increment
-from kvnode.core.writes.operation import Change, InvalidWrite, RemoteRecord
+from kvnode.core.writes.operation import Change, InvalidWrite
 from kvproto.counter_writers import first_writer_id
 from kvproto.typed_keys import MEMBER_MARK
-from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, record, topology, version
-
-WRITER = first_writer_id(WALL_MS + 60_000) + 5
-
-
-class Owner:
-    """Node 1 with its stored record of the key."""
-
-    def __init__(self) -> None:
-        self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
-        self.held: bytes | None = None
-
-    def take(self, request: ClientWrite) -> Record | None:
-        """Return the record after the write, or None if other replicas must be read first."""
-        self.replica.begin({KEY: self.held}, frozenset(), WALL_MS)
-        try:
-            applied = self.replica.coordinate(request, NOW)
-            return applied and applied.decoded(KEY).record
-        finally:
-            self.held = self.replica.held(KEY)
-            self.replica.end()
-
-    def shows(self, now_ms: int = WALL_MS) -> bytes | None:
-        self.replica.begin({KEY: self.held}, frozenset(), WALL_MS)
-        return COUNTER.state_of(self.replica.peek(KEY).versions).value(now_ms)
-
-
-def increment(
-    number: int, total: int, writer: int = WRITER, expires_ms: int = 0, **changes: object
-) -> ClientWrite:
-    name = writer.to_bytes(8) + number.to_bytes(8)
-    return put(operation=Increment(b"%d" % total, expires_ms), write_id=name, **changes)
-
-
-def read(count: CounterState) -> RemoteRecord:
-    """Return the result of a quorum read that found this counter state."""
-    return RemoteRecord(record(version("b1", encode(count), type_tag=COUNTER.tag)), True)
-
-
-ALONE = RemoteRecord(EMPTY, True)
+from tests.support.core.increments import ALONE, WRITER, CounterReplica, increment, read
+from tests.unit.core.builders import KEY, WALL_MS, names, put
 
 
 def test_increments_add_up_and_a_repeated_attempt_changes_nothing() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(increment(1, 5))
     once = owner.take(increment(2, 7))
     assert owner.take(increment(2, 7)) == owner.take(increment(1, 5)) == once
@@ -75,14 +31,14 @@ def test_increments_add_up_and_a_repeated_attempt_changes_nothing() -> None:
 
 
 def test_increment_continues_from_a_number_stored_by_a_put() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(put(value=b"100"))
     owner.take(increment(1, 5))
     assert owner.shows() == b"105"
 
 
 def test_increment_of_a_non_integer_value_fails_and_leaves_it_unchanged() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(put(value=b"text"))
     with pytest.raises(InvalidWrite, match="not an integer"):
         owner.take(increment(1, 5))
@@ -90,7 +46,7 @@ def test_increment_of_a_non_integer_value_fails_and_leaves_it_unchanged() -> Non
 
 
 def test_put_over_a_counter_reads_other_replicas_first_and_resets_their_increments() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(increment(1, 5))
     assert owner.take(put(value=b"0", ms=1)) is None
     elsewhere = CounterState().add(WRITER + 1, WriterTotal(1, 20))
@@ -101,7 +57,7 @@ def test_put_over_a_counter_reads_other_replicas_first_and_resets_their_incremen
 
 
 def test_late_attempt_of_a_put_keeps_later_increments() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(increment(1, 5))
     reset = put(value=b"0", ms=1, remote=ALONE)
     owner.take(reset)
@@ -111,7 +67,7 @@ def test_late_attempt_of_a_put_keeps_later_increments() -> None:
 
 
 def test_only_the_first_increment_of_a_window_sets_its_expiry() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     assert owner.take(increment(1, 1, expires_ms=WALL_MS + 60)) is None
     owner.take(increment(1, 1, expires_ms=WALL_MS + 60, remote=ALONE))
     owner.take(increment(2, 2, expires_ms=WALL_MS + 90))
@@ -125,13 +81,13 @@ def test_increments_of_a_window_that_expired_on_another_replica_are_not_counted(
         .put(CounterBase(1, bytes(16), None, WALL_MS - 1))
         .add(WRITER + 1, WriterTotal(1, 20))
     )
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(increment(1, 1, expires_ms=WALL_MS + 60, remote=read(over)))
     assert owner.shows() == b"1"
 
 
 def test_increment_with_a_ttl_restarts_a_deleted_counter() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(increment(1, 5))
     owner.take(put(is_delete=True, value=b"", ms=1, remote=ALONE))
     assert owner.shows() is None
@@ -140,7 +96,7 @@ def test_increment_with_a_ttl_restarts_a_deleted_counter() -> None:
 
 
 def test_expired_counter_restarts_at_zero() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     owner.take(increment(1, 5, expires_ms=WALL_MS - 1, remote=ALONE))
     assert owner.shows() is None
     assert owner.take(increment(2, 7)) is None
@@ -150,9 +106,9 @@ def test_expired_counter_restarts_at_zero() -> None:
 
 def test_writer_id_is_refused_from_its_end_on() -> None:
     old = first_writer_id(WALL_MS + 1) - 1
-    assert Owner().take(increment(1, 5, writer=old + 1))
+    assert CounterReplica().take(increment(1, 5, writer=old + 1))
     with pytest.raises(InvalidWrite, match="has expired"):
-        Owner().take(increment(1, 5, writer=old))
+        CounterReplica().take(increment(1, 5, writer=old))
 
 
 def test_increment_result_has_the_value_and_reveals_a_reused_writer_id() -> None:
@@ -181,7 +137,7 @@ def test_increment_result_has_the_value_and_reveals_a_reused_writer_id() -> None
     ids=["counted", "never-on-an-old-node", "put", "restarted-after-expiry"],
 )
 def test_an_increment_with_a_ttl_gives_one_to_a_counter_without_expiry(earlier) -> None:
-    owner = Owner()
+    owner = CounterReplica()
     for request in earlier:
         owner.take(request)
     owner.take(increment(1, 1, expires_ms=WALL_MS + 100, remote=ALONE))
@@ -190,7 +146,7 @@ def test_an_increment_with_a_ttl_gives_one_to_a_counter_without_expiry(earlier) 
 
 
 def test_an_increment_keeps_an_expiry_that_only_other_replicas_know() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     held = COUNTER.state_of(owner.take(increment(1, 5)).versions)
     request = increment(2, 6, expires_ms=WALL_MS + 900, ms=5)
     assert owner.take(request) is None
@@ -199,7 +155,7 @@ def test_an_increment_keeps_an_expiry_that_only_other_replicas_know() -> None:
 
 
 def test_a_late_attempt_of_an_increment_does_not_restore_a_removed_expiry() -> None:
-    owner = Owner()
+    owner = CounterReplica()
     request = increment(1, 5, expires_ms=WALL_MS + 100, remote=ALONE)
     owner.take(request)
     owner.take(put(value=b"8", ms=1, remote=ALONE))
@@ -224,7 +180,7 @@ def test_the_restart_of_a_field_resets_a_counter_that_its_coordinator_has_missed
     assert operation.apply_encoded(restart, None, Dot(1, 1), 1) is None
     assert operation.should_read(restart, EMPTY, WALL_MS)
     assert not operation.should_read(restart._replace(key=KEY), EMPTY, WALL_MS)
-    owner = Owner()
+    owner = CounterReplica()
     owner.replica.begin({key: None}, frozenset(), WALL_MS)
     change = operation.apply(restart._replace(remote=read(missed)), EMPTY, owner.replica.site(key))
     assert merge(COUNTER.state_of(change.record.versions), missed).value(WALL_MS) is None

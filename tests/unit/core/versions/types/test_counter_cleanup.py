@@ -21,8 +21,8 @@ from kvnode.core.versions.types.counter import (
 from kvnode.core.versions.types.counter_cleanup import cleaned, cleanup_due
 from kvnode.core.versions.types.table import type_of, without_replaced_tombstones
 from kvproto.counter_writers import first_writer_id
+from tests.support.core.increments import ALONE, CounterReplica, increment, read
 from tests.unit.core.builders import WALL_MS, context, record, version
-from tests.unit.core.writes.test_increment import ALONE, Owner, increment, read
 
 END = WALL_MS - 10_000
 """When the first writer of each counter ends."""
@@ -125,7 +125,7 @@ def test_a_window_that_starts_during_or_after_the_cleanup_keeps_its_count_and_ex
 ) -> None:
     tombstone = cleanup(gone)
     known = read(tombstone if knows_tombstone else gone)
-    written = Owner().take(increment(1, 3, LIVE, expires_ms=WALL_MS + 50, remote=known))
+    written = CounterReplica().take(increment(1, 3, LIVE, expires_ms=WALL_MS + 50, remote=known))
     window = COUNTER.state_of(written.versions)
     assert values(tombstone, window, gone) == {b"3"}
     assert values(tombstone, window, gone, now_ms=WALL_MS + 50) == {None}
@@ -134,7 +134,7 @@ def test_a_window_that_starts_during_or_after_the_cleanup_keeps_its_count_and_ex
 @GONE
 def test_a_leftover_tombstone_changes_no_counter_that_began_after_the_purge(gone) -> None:
     touched = CounterState().add(LIVE, WriterTotal(1, 3)).touch(timestamp(WALL_MS), WALL_MS + 50)
-    written = Owner().take(increment(1, 3, LIVE, expires_ms=WALL_MS + 50, remote=ALONE))
+    written = CounterReplica().take(increment(1, 3, LIVE, expires_ms=WALL_MS + 50, remote=ALONE))
     for fresh in (touched, COUNTER.state_of(written.versions)):
         assert values(cleanup(gone), fresh) == {b"3"}
         assert values(cleanup(gone), fresh, now_ms=WALL_MS + 50) == {None}
