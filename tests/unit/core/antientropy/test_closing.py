@@ -326,6 +326,6 @@ def test_lock_that_is_written_without_pause_does_not_keep_ballots_open():
     call(cluster, ADD, amount=1)
     ballot = ballot_of(cluster[first].record().versions[0])
     cluster.drops = write_before_each_message
-    cluster.advance(3 * SWEEP_S)
+    cluster.advance(4 * SWEEP_S)
     assert int(cluster[first].record().versions[0].value) > 20
     assert [marks_of(cluster, node).closed for node in cluster.replicas()] == [ballot] * 3

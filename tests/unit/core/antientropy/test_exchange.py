@@ -152,7 +152,7 @@ def test_differences_across_many_pages_are_all_repaired() -> None:
 
 
 def test_no_further_repairs_happen_after_one_complete_exchange() -> None:
-    cluster, one, two = pair()
+    cluster, one, _ = pair()
     fill(keys_of(0, 20), one)
     settle(cluster, SWEEP_S)
     writes, exchanges = cluster.messages(ReplicaWrite), one.background.schedule.progress.exchanges
@@ -225,7 +225,7 @@ def test_constantly_changing_key_is_repaired_last_and_the_exchange_completes() -
         name = f"a{next(counter)}"
         plant(one, K, of(K, name))
 
-    cluster.on_turn = write
+    cluster.drops = write  # It runs before each message, and drops none.
     run(cluster, 5)
     assert not cluster.messages(ReplicaWrite)
     run(cluster, SWEEP_S - 5)
@@ -233,7 +233,7 @@ def test_constantly_changing_key_is_repaired_last_and_the_exchange_completes() -
     assert (line.completed, line.broken_off) == (1, 0)
     assert two.record(K).versions[0].dot > dot("a1")
     assert two.replica.node_clock.has_seen(P, dot("z9"))
-    cluster.on_turn = lambda *_: None
+    cluster.drops = nothing
     settle(cluster)
     assert_equal(one, two)
 

@@ -186,7 +186,7 @@ def test_peer_node_clock_is_recorded_before_the_exchange_completes() -> None:
     def write(*_: object) -> None:
         plant(cluster[1], key, record(version(f"b{next(counter)}", key=key)))
 
-    cluster.on_turn = write
+    cluster.drops = write  # It runs before each message, and drops none.
     run(cluster, 5)
     assert cluster[1].background.schedule.progress.line(2, P).completed == 0
     assert peer_clocks(cluster[1])[2, P].report == cluster[2].replica.node_clock.report(P)

@@ -8,6 +8,7 @@ import pytest
 
 from kvnode.core.conditional.proposer import BATCH_MAX
 from kvnode.core.features import FeatureLevel
+from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import (
     ClientWrite,
@@ -318,9 +319,10 @@ def test_a_manifest_is_a_value_only_for_the_raw_requests_of_a_queue(cluster):
 
 
 def test_the_first_call_is_refused_until_every_member_has_announced_its_version():
-    cluster = conditional_cluster(is_enabled=False)
+    cluster = conditional_cluster(is_enabled=False, jobs=JobName)
     cluster.stop(cluster.replicas()[2])
     cluster.restart(cluster.replicas()[0])
+    cluster.advance(3)  # The restarted node stops waiting for the missing member.
     failure = call(cluster, READ)
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
     assert "0.3.0 or later" in failure.message

@@ -123,5 +123,6 @@ def test_log_is_not_handed_off_if_the_node_stays_or_its_removal_is_cancelled() -
 def test_leaving_node_refuses_log_entries_from_other_nodes() -> None:
     cluster = with_logs({})
     cluster.receive(1, LEAVES, KeepLosers(7, (encode_entry(ENTRIES[0]),)))
+    cluster.deliver()
     assert cluster.messages(LoggedResponse) == [LoggedResponse(7, is_done=False)]
     assert cluster[LEAVES].conflict_log() == []

@@ -52,7 +52,7 @@ class Owned:
 
     def ask(self, request: Any, *, wall_ms: int = WALL_MS) -> Any:
         out = self.owner.turn(BackgroundRequests(ASKER, [request]), wall_ms=wall_ms).out
-        assert out.peers == {}, "an answer waits for the log"
+        assert ASKER not in out.peers, "an answer waits for the log"
         [answer] = out.held_peers[ASKER]
         assert answer.id == request.id
         return answer

@@ -417,7 +417,7 @@ def test_replica_change_restarts_the_settlement() -> None:
     cluster = settling_cluster()
     cluster.hold(lambda sender, to, message: isinstance(message, LoggedResponse))
     merge(cluster, BOTH)
-    cluster.advance(2)
+    cluster.advance(1.2)
     assert cluster[FIRST].background.settler.in_flight == 1
     move(cluster)
     assert cluster[FIRST].background.settler.in_flight == 0

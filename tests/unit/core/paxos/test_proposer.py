@@ -109,7 +109,7 @@ def test_minority_changes_nothing_and_reports_how_many_members_are_reachable() -
 
 
 def test_just_restarted_member_delays_its_vote_so_peers_can_detect_a_stale_store() -> None:
-    cluster = voting_cluster(3)
+    cluster = Cluster(3)  # The timers of the background jobs let a node notice the delay's end.
     propose(cluster, 1, b"first", CARTS)
     cluster.advance(5)
     cluster.share_topology(1, 2)

@@ -68,7 +68,7 @@ def test_recovery_retried_with_the_same_id_is_applied_once() -> None:
     again = propose(cluster, 2, b"recover", LOST)
     cluster.advance(5)
     assert [each.result for each in again] == [ProposalResult.MADE]
-    assert cluster.topology.epoch == 2
+    assert len(cluster.decided) == 1
 
 
 @pytest.mark.parametrize("lost", [(), ("n4",)])

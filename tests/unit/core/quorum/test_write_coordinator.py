@@ -96,7 +96,7 @@ def test_coordinating_replica_is_never_also_a_fallback() -> None:
     rig = coordinating(away=[*coordinating().others, *coordinating().spare])
     rig.put(w=1)
     assert rig.slots == {}
-    assert rig.sent(ME) == []
+    assert ME not in rig.out.peers
 
 
 # ---- slots --------------------------------------------------------------------------------------
