@@ -42,6 +42,9 @@ def site(request, loop_runner):
     """Provide a new `RedisSite`, which must raise no alarm. `pytest.mark.site` configures it."""
     from tests.unit.redis.builders import RedisSite  # noqa: PLC0415 (most tests need no server)
 
+    for name in request.fixturenames:
+        if name != "site":  # Other fixtures come first, because they patch what the node uses.
+            request.getfixturevalue(name)
     mark = request.node.get_closest_marker("site", pytest.mark.site.mark)
 
     async def create():
