@@ -1,6 +1,6 @@
 """Mutants of counter cleanup: each leaves out one rule that makes folding and reaping safe.
 
-Most of them need a particular order of events, so tests/sim/bugs/test_broken_cleanup.py has a
+Most of them need a particular order of events, so tests/sim/bugs/histories/cleanup.py has a
 scripted history for each. `python -m tests.sim.mutants --cleanup` searches with random plans
 instead.
 """

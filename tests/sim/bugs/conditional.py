@@ -1,7 +1,7 @@
 """Mutants of conditional writes: each leaves out one rule of the protocol.
 
 They are kept apart from the other mutants, because most of them need a particular order of events.
-tests/sim/bugs/test_broken_conditional.py has a scripted history for each, and
+tests/sim/bugs/histories/conditional.py has a scripted history for each, and
 `python -m tests.sim.mutants --conditional` searches for them with random plans.
 """
 

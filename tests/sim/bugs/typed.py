@@ -1,6 +1,6 @@
 """Mutants of the data types: each leaves out one rule that their guarantees depend on.
 
-Most of them need a particular order of events, so tests/sim/bugs/test_broken_typed.py has a
+Most of them need a particular order of events, so tests/sim/bugs/histories/typed.py has a
 scripted history for each. `python -m tests.sim.mutants --typed` searches with random plans instead.
 """
 

@@ -1,6 +1,6 @@
 """Random plans of counter cleanup, and the checks that no mutant of the cleanup breaks.
 
-The other checks are tested in tests/sim/bugs/test_broken_cleanup.py.
+The other checks are tested in tests/sim/bugs/histories/cleanup.py.
 """
 
 from __future__ import annotations

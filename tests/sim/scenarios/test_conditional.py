@@ -1,7 +1,7 @@
 """Conditional calls in a simulated cluster: the workloads, a busy lock, and the remaining checks.
 
 The checks that a mutant of the protocol breaks are tested in
-tests/sim/bugs/test_broken_conditional.py.
+tests/sim/bugs/histories/conditional.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Random plans of Redis commands on typed keys, and the checks that no mutant breaks.
 
-The other checks are tested in tests/sim/bugs/test_broken_typed.py.
+The other checks are tested in tests/sim/bugs/histories/typed.py.
 """
 
 from __future__ import annotations
