@@ -25,6 +25,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+from tests.sim.bugs.registry import inventory
 from tests.sim.checks.excuses import format_counts
 from tests.sim.many import Sum, verdicts
 from tests.sim.run import Verdict, run
@@ -54,6 +55,9 @@ def main(words: Sequence[str] | None = None) -> int:
     args = parser.parse_args(words)
     before = signal.signal(signal.SIGTERM, _interrupt)  # so that SIGTERM also prints the summary
     try:
+        if args.mutants:
+            print(inventory())
+            return _SOUND
         if args.seed is None and args.replay is None:
             if args.shrink or args.write is not None or args.keep is not None:
                 parser.error("--shrink, --write, --keep: only of one plan, with --seed or --replay")
@@ -82,6 +86,7 @@ def _new_parser() -> _Parser:
     which.add_argument("--hours", type=_number_of("hours"), metavar="H",
                        help="run seeds until so many simulated hours are over")  # fmt: skip
     which.add_argument("--replay", type=Path, metavar="FILE", help="run a plan that was written")
+    which.add_argument("--mutants", action="store_true", help="list the bugs that must be detected")
     parser.add_argument("--from", dest="first", type=_seed, default=1, metavar="N",
                         help="with --minutes and --hours: the first seed (1)")  # fmt: skip
     parser.add_argument("--jobs", type=_jobs, default=1, metavar="N",

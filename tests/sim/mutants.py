@@ -20,11 +20,8 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from itertools import repeat
 
-from tests.sim.bugs import MUTANTS
-from tests.sim.bugs.cleanup import CLEANUP_MUTANTS
-from tests.sim.bugs.conditional import CONDITIONAL_MUTANTS
 from tests.sim.bugs.planted import Mutant, noted, planted
-from tests.sim.bugs.typed import TYPED_MUTANTS
+from tests.sim.bugs.registry import MUTANTS, SEEDED
 from tests.sim.run import run
 from tests.sim.workloads.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, TYPED_SEEDS, generate
 
@@ -103,8 +100,8 @@ def main(words: Sequence[str] | None = None) -> int:
     args = parser.parse_args(words)
     known, offset = args.family
     names = args.mutant or list(known)
-    if unknown := [name for name in names if name not in known]:
-        parser.error(f"no mutant {unknown[0]!r}; there are: {'; '.join(known)}")
+    if unknown := [name for name in names if name not in MUTANTS]:
+        parser.error(f"no mutant {unknown[0]!r}; python -m tests.sim --mutants lists them")
     if args.sample:
         names = sample(names, args.sample, args.first)
     first = args.first + offset
@@ -123,7 +120,7 @@ def main(words: Sequence[str] | None = None) -> int:
 
 def _hunts(names: Sequence[str], seeds: Sequence[int], *, jobs: int) -> Iterator[Hunt]:
     if jobs == 1:
-        yield from hunt_all(map(_named, names), seeds)
+        yield from hunt_all([MUTANTS[name] for name in names], seeds)
         return
     parts = [names[first::jobs] for first in range(jobs)]
     with ProcessPoolExecutor(jobs) as pool:
@@ -131,11 +128,7 @@ def _hunts(names: Sequence[str], seeds: Sequence[int], *, jobs: int) -> Iterator
 
 
 def _hunt_named(names: Sequence[str], seeds: Sequence[int]) -> list[Hunt]:
-    return list(hunt_all(map(_named, names), seeds))
-
-
-def _named(name: str) -> Mutant:
-    return (MUTANTS | CONDITIONAL_MUTANTS | CLEANUP_MUTANTS | TYPED_MUTANTS)[name]
+    return list(hunt_all([MUTANTS[name] for name in names], seeds))
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -147,14 +140,16 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first", type=int, default=1, help="the first seed (1)")
     parser.add_argument("--sample", type=int, default=0, help="so many mutants, by chance")
     parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
-    for flag, family, subject in (
-        ("--conditional", (CONDITIONAL_MUTANTS, CONDITIONAL_SEEDS), "conditional writes"),
-        ("--cleanup", (CLEANUP_MUTANTS, CLEANUP_SEEDS), "counter cleanup"),
-        ("--typed", (TYPED_MUTANTS, TYPED_SEEDS), "the data types"),
+    for topic, offset, subject in (
+        ("conditional", CONDITIONAL_SEEDS, "conditional writes"),
+        ("cleanup", CLEANUP_SEEDS, "counter cleanup"),
+        ("typed", TYPED_SEEDS, "the data types"),
     ):
         text = f"the mutants and plans of {subject}"
+        flag = f"--{topic}"
+        family = [name for name, bug in MUTANTS.items() if bug.topic == topic], offset
         parser.add_argument(flag, action="store_const", dest="family", const=family, help=text)
-    parser.set_defaults(family=(MUTANTS, 0))
+    parser.set_defaults(family=(SEEDED, 0))
     parser.add_argument("--stories", action="store_true", help="tell how each was found")
     return parser
 

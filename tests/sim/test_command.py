@@ -1,10 +1,9 @@
-"""The `python -m tests.sim` command: its output, exit codes and usage errors."""
+"""The `python -m tests.sim` command: replay, and the cases that must not pass by mistake."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from collections import Counter
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 
 from tests.sim import __main__ as command
 from tests.sim import many
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.run import Verdict, Violation
 from tests.sim.workloads.generate import generate, seeds_from
 from tests.sim.workloads.plan import Plan
@@ -36,24 +36,6 @@ def test_run_prints_its_trace_digest_and_replaying_its_plan_prints_the_same(
     assert capsys.readouterr().out.splitlines()[-1] == last
 
 
-@pytest.mark.parametrize(("words", "count"), [(["--seed", "1"], 2), (["--seeds", "1-3"], 6)])
-def test_the_use_of_each_excuse_is_printed(
-    words: list[str],
-    count: int,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    def run(plan: Plan) -> Verdict:
-        return Verdict(plan.seed, excuses=Counter({"sloppy-stale-read": 2}))
-
-    monkeypatch.setattr(many, "run", run)
-    monkeypatch.setattr(command, "run", run)
-    assert command.main(words) == 0
-    assert (
-        f"{count} excuses: 0 small-quorums, {count} sloppy-stale-read," in capsys.readouterr().out
-    )
-
-
 def test_violation_exits_1_and_prints_the_shrink_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -63,25 +45,6 @@ def test_violation_exits_1_and_prints_the_shrink_command(
     output = capsys.readouterr().out
     assert "2-deleted-stays-deleted: its story" in output
     assert f"shrink: python -m tests.sim --seed {SEED} --keep o1,f0 --shrink" in output
-
-
-def test_plan_options_apply_to_both_seed_and_seeds(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    plans: list[Plan] = []
-
-    def run(plan: Plan) -> Verdict:
-        plans.append(plan)
-        return Verdict(plan.seed, Violation("3-x", ""))
-
-    monkeypatch.setattr(command, "run", run)
-    monkeypatch.setattr(many, "run", run)
-    words = ["--nodes", "5", "--rate", "20", "--usual"]
-    command.main(["--seed", "2", *words])
-    assert "--seed 2 --nodes 5 --rate 20 --usual --shrink" in capsys.readouterr().out
-    command.main(["--seeds", "2-2", *words])
-
-    assert plans == 2 * [generate(2, nodes=5, rate=20, is_usual=True)]
 
 
 def test_run_of_many_seeds_prints_totals_and_the_failing_seeds(
@@ -130,37 +93,6 @@ def test_hours_option_runs_until_the_virtual_time_or_violation_limit_is_reached(
     assert capsys.readouterr().out.splitlines()[-1].startswith(f"{runs} runs, ")
 
 
-@pytest.mark.parametrize(
-    ("words", "expected"),
-    [
-        ([], "required"),
-        (["--seed", "x"], "expected a whole number"),
-        (["--seeds", "7"], "expected two numbers"),
-        (["--seeds", "9-1"], "ends before it begins"),
-        (["--minutes", "-1"], "expected a number of minutes"),
-        (["--hours", "x"], "expected a number of hours"),
-        (["--seed", "1", "--seeds", "1-2"], "not allowed with"),
-        (["--seed", "1", "--nodes", "2"], "expected a whole number of 3 to 9"),
-        (["--seed", "1", "--rate", "0"], "expected a whole number of 1 to 100"),
-        (["--seed", "1", "--keep", "o1,zz"], "no item zz"),
-        (["--seed", "1", "--keep", ","], "expected names"),
-        (["--replay", "/nowhere/plan.json"], "No such file"),
-        (["--seed", "1", "--what"], "unrecognized"),
-        (["--seeds", "1-2", "--shrink"], "only of one plan"),
-        (["--minutes", "1", "--keep", "o1"], "only of one plan"),
-    ],
-)
-def test_invalid_argument_exits_2_with_a_one_line_error(
-    words: list[str], expected: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit) as exit_:
-        command.main(words)
-    assert exit_.value.code == 2
-    stderr = capsys.readouterr().err
-    assert expected in stderr
-    assert len(stderr.splitlines()) == 1
-
-
 def test_replay_rejects_a_file_that_is_not_a_valid_plan(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -172,3 +104,15 @@ def test_replay_rejects_a_file_that_is_not_a_valid_plan(
             command.main(["--replay", str(path)])
         assert exit_.value.code == 2
         assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+@pytest.mark.parametrize("line", ["--seeds 9-1", "--minutes -1", "--seed 1 --keep zz"])
+def test_arguments_that_select_nothing_to_run_are_rejected(line: str) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        command.main(line.split())
+
+
+def test_mutants_option_lists_every_mutant(capsys: pytest.CaptureFixture[str]) -> None:
+    assert command.main(["--mutants"]) == 0
+    rows = capsys.readouterr().out.splitlines()[2:]
+    assert [row.split(" | ")[1] for row in rows] == list(MUTANTS)

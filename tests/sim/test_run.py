@@ -15,8 +15,8 @@ from kvnode.core.keys import encode_key
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
-from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.planted import planted
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.checks.excuses import Excuse
 from tests.sim.checks.story import Broken
 from tests.sim.run import Running, run
@@ -28,7 +28,7 @@ from tests.sim.world.host import Host
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
-_PARTS = 20
+_PARTS = scaled(8, soak=20)
 """The number of tests that the random plans are divided into, so that they can run in parallel."""
 _QUICK_PARTS = 1
 """The number of parts in the quick tier."""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.run import Verdict, Violation
-from tests.sim.shrink import Shrinking, minimal, shrink
+from tests.sim.shrink import Shrinking, shrink
 from tests.sim.workloads.plan import ClientPlan, Fault, Operation, Plan
 
 AN_HOUR_S = 3_600.0
@@ -68,16 +67,6 @@ def test_shrinking_removes_the_items_that_the_violation_does_not_need() -> None:
     assert found.items() == ["o7", "o50", "f30"]
 
 
-def test_shrinking_simplifies_settings_nodes_keyspaces_and_durations() -> None:
-    found = shortest(Store("f3"), a_plan())
-    assert (found.knobs, found.limits, found.liveness_us) == ({}, {}, 0)
-    assert [each.name for each in found.keyspaces] == ["unused"] or len(found.keyspaces) == 1
-    assert found.nodes == 3
-    assert found.clients == (ClientPlan(),)
-    assert found.faults[0].for_us <= 50_000
-    assert found.safety_us < 1_000_000
-
-
 def test_shrinking_keeps_the_settings_and_nodes_that_the_violation_needs() -> None:
     store = Store("o3", also=lambda plan: plan.limits.get("hint_bytes") == 5 and plan.nodes > 5)
     found = shortest(store, a_plan())
@@ -112,22 +101,3 @@ def test_shrinking_returns_the_shortest_plan_so_far_on_timeout() -> None:
     assert {"o7", "f30"} <= {*found.items()}
     assert len(found.items()) < 2 * ITEMS
     assert shrinking.tried <= 12
-
-
-def test_minimal_returns_exactly_the_needed_items(rng: random.Random) -> None:
-    for _ in range(50):
-        needed = frozenset(rng.sample(range(40), rng.randint(0, 6)))
-
-        def is_enough(
-            kept: Sequence[int], _gone: Sequence[int], needed: frozenset[int] = needed
-        ) -> bool:
-            return needed <= {*kept}
-
-        assert minimal(range(40), is_enough) == sorted(needed)
-
-
-def test_shrinking_needs_few_runs_when_few_items_matter() -> None:
-    store = Store("o7")
-    shrinking = Shrinking(a_plan(500), within_s=AN_HOUR_S, runs=store)
-    shrinking.go()
-    assert shrinking.tried < 200

@@ -7,65 +7,50 @@ instead.
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Sequence
-
 from kvnode.core.reaping import cleanup, reaper
 from kvnode.core.replica import tombstones
 from kvnode.core.versions.types import counter, counter_cleanup
 from kvnode.core.writes import increment
-from tests.sim.bugs.planted import Mutant, Place, everywhere
-
-CLEANUP_MUTANTS: dict[str, Mutant] = {}
+from tests.sim.bugs.planted import everywhere, mutant
 
 
-def _rule(name: str, *, breaks: str) -> Callable[[Callable[[], Sequence[Place]]], Mutant]:
-    """Register the mutant of a rule. `breaks` is the invariant that its scripted history breaks."""
-
-    def add(places: Callable[[], Sequence[Place]]) -> Mutant:
-        CLEANUP_MUTANTS[name] = Mutant(name, inspect.getdoc(places), places, breaks)
-        return CLEANUP_MUTANTS[name]
-
-    return add
-
-
-@_rule("ended", breaks="13-reaped-stays-gone")
+@mutant("ended", breaks="13-reaped-stays-gone")
 def _accepts_ended_writers():
     """A node accepts an increment from a writer that has ended."""
     return everywhere(increment.has_ended, lambda writer, now_ms: False)
 
 
-@_rule("grace", breaks="13-increment-stays")
+@mutant("grace", breaks="13-increment-stays")
 def _no_grace_period():
     """A writer is folded as soon as it has ended by one node's clock."""
     return everywhere(cleanup.grace_ms, lambda limits: 0)
 
 
-@_rule("hints", breaks="13-increment-stays")
+@mutant("hints", breaks="13-increment-stays")
 def _ignores_hints():
     """A counter is folded while a fallback node holds a hint for it."""
     return [(cleanup.RecordCleanup, "_are_hints_delivered", lambda self: True)]
 
 
-@_rule("replicas", breaks="13-increment-stays")
+@mutant("replicas", breaks="13-increment-stays")
 def _reads_two_replicas():
     """A counter is folded after two of its replicas have been read."""
     return everywhere(cleanup.has_all_replicas, lambda replied, replicas: len(replied) >= 2)
 
 
-@_rule("writers", breaks="13-increment-stays")
+@mutant("writers", breaks="13-increment-stays")
 def _folds_running_writers():
     """Writers that have not ended are folded too."""
     return everywhere(counter_cleanup.ended_writers, lambda state, _: sorted(state.totals.of))
 
 
-@_rule("unclosed", breaks="13-reaped-stays-gone")
+@mutant("unclosed", breaks="13-reaped-stays-gone")
 def _reaps_without_cleanup():
     """A deleted counter is reaped like any tombstone, although its writers may continue."""
     return [(counter.Counter, "is_tombstone", lambda self, state: state.value(0) is None)]
 
 
-@_rule("early expiry", breaks="13-increment-stays")
+@mutant("early expiry", breaks="13-increment-stays")
 def _closes_before_the_expiry():
     """A counter is closed although its expiry is still to come."""
     return everywhere(
@@ -73,7 +58,7 @@ def _closes_before_the_expiry():
     )
 
 
-@_rule("open window", breaks="13-increment-stays")
+@mutant("open window", breaks="13-increment-stays")
 def _keeps_the_expiry():
     """The tombstone of an expired counter keeps the expiry, which hides later increments."""
     closed, is_tombstone = counter_cleanup.closed, counter.Counter.is_tombstone
@@ -87,7 +72,7 @@ def _keeps_the_expiry():
     ]
 
 
-@_rule("folded sum", breaks="13-nothing-remains")
+@mutant("folded sum", breaks="13-nothing-remains")
 def _keeps_the_folded_sum():
     """A delete that is concurrent with a fold does not cancel the folded sum."""
     return [
@@ -95,19 +80,19 @@ def _keeps_the_folded_sum():
     ]
 
 
-@_rule("later touch", breaks="13-nothing-remains")
+@mutant("later touch", breaks="13-nothing-remains")
 def _tombstone_cancels_a_touch():
     """A counter's tombstone cancels the expiry that a later touch has set."""
     return everywhere(counter._with_later_touch, lambda winner, loser: winner)
 
 
-@_rule("reaping hints", breaks="13-reaped-stays-gone")
+@mutant("reaping hints", breaks="13-reaped-stays-gone")
 def _reaps_despite_hints():
     """A counter's tombstone is reaped while a fallback node holds a hint for it."""
     return everywhere(reaper.may_reap_convergent, lambda *_: True)
 
 
-@_rule("old copy", breaks="13-reaped-stays-gone")
+@mutant("old copy", breaks="13-reaped-stays-gone")
 def _takes_back_reaped_states():
     """A replica that has reaped a counter accepts an old state of it."""
     return everywhere(
@@ -116,13 +101,13 @@ def _takes_back_reaped_states():
     )
 
 
-@_rule("never due", breaks="13-nothing-remains")
+@mutant("never due", breaks="13-nothing-remains")
 def _is_never_due():
     """No counter is queued for cleanup."""
     return everywhere(counter_cleanup.cleanup_due, lambda state: None)
 
 
-@_rule("never folded", breaks="13-writers-are-folded")
+@mutant("never folded", breaks="13-writers-are-folded")
 def _is_never_folded():
     """Only deleted and expired counters are cleaned up."""
     return [(counter.CounterState, "fold", lambda state, horizon: state)]

@@ -1,6 +1,6 @@
 """Mutants of conditional writes: each leaves out one rule of the protocol.
 
-They are kept apart from the other mutants, because most of them need a particular order of events.
+Most of them need a particular order of events.
 tests/sim/bugs/histories/conditional.py has a scripted history for each, and
 `python -m tests.sim.mutants --conditional` searches for them with random plans.
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from kvclient._routing.conditional import ConditionalOperation, NextStep
@@ -31,19 +31,7 @@ from kvnode.core.versions.dvvset import Vote
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import metadata_of
 from kvproto.conditional import Verdict
-from tests.sim.bugs.planted import Mutant, Place, everywhere
-
-CONDITIONAL_MUTANTS: dict[str, Mutant] = {}
-
-
-def _rule(name: str, *, breaks: str) -> Callable[[Callable[[], Sequence[Place]]], Mutant]:
-    """Register the mutant of a rule. `breaks` is the invariant that its scripted history breaks."""
-
-    def add(places: Callable[[], Sequence[Place]]) -> Mutant:
-        CONDITIONAL_MUTANTS[name] = Mutant(name, inspect.getdoc(places), places, breaks)
-        return CONDITIONAL_MUTANTS[name]
-
-    return add
+from tests.sim.bugs.planted import Place, everywhere, mutant
 
 
 def _edited(owner: type, name: str, old: str, new: str) -> list[Place]:
@@ -59,13 +47,13 @@ def _edited(owner: type, name: str, old: str, new: str) -> list[Place]:
 # ---- acceptors -----------------------------------------------------------------------------------
 
 
-@_rule("durable", breaks="12-promises-kept")
+@mutant("durable", breaks="12-promises-kept")
 def _promise_not_synced() -> Sequence[Place]:
     """An acceptor replies to PREPARE before its promise is synced."""
     return [(KeyAcceptor, "is_unsynced", lambda self, key: self._replica.may_be_unsynced(key))]
 
 
-@_rule("periodic", breaks="12-promises-kept")
+@mutant("periodic", breaks="12-promises-kept")
 def _accept_not_synced() -> Sequence[Place]:
     """An acceptor treats ACCEPT like a plain write, which a periodic keyspace does not sync."""
     serve = Node._serve_write
@@ -80,7 +68,7 @@ def _accept_not_synced() -> Sequence[Place]:
     return [(Node, "_serve_write", broken)]
 
 
-@_rule("order", breaks="12-chosen-stays")
+@mutant("order", breaks="12-chosen-stays")
 def _newest_proposal_wins() -> Sequence[Place]:
     """Where two proposals meet, the timestamp decides instead of the ballot."""
 
@@ -92,13 +80,13 @@ def _newest_proposal_wins() -> Sequence[Place]:
     return everywhere(paxos_note.keep_highest_ballot, broken)
 
 
-@_rule("raise", breaks="12-promises-kept")
+@mutant("raise", breaks="12-promises-kept")
 def _repair_keeps_the_promise() -> Sequence[Place]:
     """A proposal that arrives by repair does not raise the promise."""
     return [(RecordStore, "_note_proposals", lambda self, key, versions: None)]
 
 
-@_rule("epoch", breaks="12-proposals-descend")
+@mutant("epoch", breaks="12-proposals-descend")
 def _old_epoch_granted() -> Sequence[Place]:
     """A new epoch does not void the ballots of earlier ones."""
 
@@ -110,7 +98,7 @@ def _old_epoch_granted() -> Sequence[Place]:
     return [(KeyAcceptor, "_may_grant", broken)]
 
 
-@_rule("proven", breaks="12-proposals-descend")
+@mutant("proven", breaks="12-proposals-descend")
 def _unproven_replica_prepares() -> Sequence[Place]:
     """A replica that has lost data answers PREPARE before it has caught up."""
     on_prepared = KeyProposer.on_prepared
@@ -125,13 +113,13 @@ def _unproven_replica_prepares() -> Sequence[Place]:
     ]
 
 
-@_rule("named", breaks="12-proposals-descend")
+@mutant("named", breaks="12-proposals-descend")
 def _unnamed_store_accepts() -> Sequence[Place]:
     """A store that has lost its promises accepts proposals before an epoch names it."""
     return [(Eligibility, "can_accept", lambda self: True)]
 
 
-@_rule("fenced", breaks="12-proposals-descend")
+@mutant("fenced", breaks="12-proposals-descend")
 def _early_proof_counts() -> Sequence[Place]:
     """A replica answers PREPARE although it caught up before an epoch named its new store."""
     return [(Fences, "is_fenced", lambda self, partition: True)]
@@ -140,7 +128,7 @@ def _early_proof_counts() -> Sequence[Place]:
 # ---- proposers -----------------------------------------------------------------------------------
 
 
-@_rule("read", breaks="12-proposals-descend")
+@mutant("read", breaks="12-proposals-descend")
 def _key_not_read() -> Sequence[Place]:
     """A proposer whose ballot is current proposes for a key that it has not read from a quorum."""
     prepare = KeyProposer._prepare
@@ -155,19 +143,19 @@ def _key_not_read() -> Sequence[Place]:
     return [(KeyProposer, "_prepare", broken)]
 
 
-@_rule("write-back", breaks="12-linearizable")
+@mutant("write-back", breaks="12-linearizable")
 def _no_write_back() -> Sequence[Place]:
     """A read is answered from whatever PREPARE found, although that may not have been chosen."""
     return _edited(KeyProposer, "_decide", "is_own and self._is_chosen(round_)", "is_prepared")
 
 
-@_rule("confirm", breaks="12-linearizable")
+@mutant("confirm", breaks="12-linearizable")
 def _read_not_confirmed() -> Sequence[Place]:
     """A proposer that believes its ballot to be current answers a read from its own record."""
     return _edited(KeyProposer, "_decide", "not applied.is_changed and not is_prepared", "False")
 
 
-@_rule("owners", breaks="12-proposals-descend")
+@mutant("owners", breaks="12-proposals-descend")
 def _fallbacks_count() -> Sequence[Place]:
     """Fallback nodes count towards a quorum, as they do for plain writes."""
     quorums_of = quorums.quorums_of
@@ -182,14 +170,14 @@ def _fallbacks_count() -> Sequence[Place]:
     return everywhere(quorums_of, broken)
 
 
-@_rule("rows", breaks="12-linearizable")
+@mutant("rows", breaks="12-linearizable")
 def _one_list_accepts() -> Sequence[Place]:
     """While a key's replicas change, ACCEPT needs a quorum of only the list that reads use."""
     quorums_of = quorums.quorums_of
     return everywhere(quorums_of, lambda *arguments: quorums_of(*arguments)[:1])
 
 
-@_rule("still", breaks="12-linearizable")
+@mutant("still", breaks="12-linearizable")
 def _read_without_accept_while_moving() -> Sequence[Place]:
     """While a key's replicas change, a read is answered from the replies to PREPARE alone."""
 
@@ -200,7 +188,7 @@ def _read_without_accept_while_moving() -> Sequence[Place]:
     return [(KeyProposer, "_is_chosen", broken)]
 
 
-@_rule("votes", breaks="12-proposals-stand-alone")
+@mutant("votes", breaks="12-proposals-stand-alone")
 def _proposal_gets_votes() -> Sequence[Place]:
     """A proposer votes for its proposal, as a coordinator does for a plain write."""
     accept = KeyProposer._accept
@@ -215,13 +203,13 @@ def _proposal_gets_votes() -> Sequence[Place]:
 # ---- retries -------------------------------------------------------------------------------------
 
 
-@_rule("receipts", breaks="12-wins-once")
+@mutant("receipts", breaks="12-wins-once")
 def _receipts_ignored() -> Sequence[Place]:
     """A retry is applied again, although it has a receipt."""
     return everywhere(receipts.find_receipt, lambda receipts, write_id: None)
 
 
-@_rule("failures", breaks="12-wins-once")
+@mutant("failures", breaks="12-wins-once")
 def _failure_not_recorded() -> Sequence[Place]:
     """A retry that fails gets no receipt."""
     with_receipt = apply._with_receipt
@@ -233,7 +221,7 @@ def _failure_not_recorded() -> Sequence[Place]:
     return everywhere(with_receipt, broken)
 
 
-@_rule("first", breaks="12-wins-once")
+@mutant("first", breaks="12-wins-once")
 def _retry_marked_as_first() -> Sequence[Place]:
     """A client marks every attempt as the first, and believes a failure that was not recorded."""
     step = ConditionalOperation.next_step
@@ -247,7 +235,7 @@ def _retry_marked_as_first() -> Sequence[Place]:
     ]
 
 
-@_rule("first, forgotten", breaks="12-wins-once")
+@mutant("first, forgotten", breaks="12-wins-once")
 def _forgotten_retry_repeated() -> Sequence[Place]:
     """A client repeats a forgotten write under a new id, although an earlier attempt was sent."""
     step = ConditionalOperation.next_step
@@ -258,7 +246,7 @@ def _forgotten_retry_repeated() -> Sequence[Place]:
     return [(ConditionalOperation, "next_step", broken)]
 
 
-@_rule("once", breaks="12-wins-once")
+@mutant("once", breaks="12-wins-once")
 def _first_attempt_forwarded_twice() -> Sequence[Place]:
     """A node forwards a conditional write to a second replica when it suspects the first."""
     is_conditional = "operation) is Conditional"
@@ -268,7 +256,7 @@ def _first_attempt_forwarded_twice() -> Sequence[Place]:
     ]
 
 
-@_rule("horizon", breaks="12-wins-once")
+@mutant("horizon", breaks="12-wins-once")
 def _horizon_ignored() -> Sequence[Place]:
     """A request without a receipt is applied, although its receipt may have been dropped."""
     return everywhere(apply.is_forgotten, lambda state, attempt: False)
@@ -277,13 +265,13 @@ def _horizon_ignored() -> Sequence[Place]:
 # ---- time and reaping ----------------------------------------------------------------------------
 
 
-@_rule("stamps", breaks="12-linearizable")
+@mutant("stamps", breaks="12-linearizable")
 def _version_from_the_clock() -> Sequence[Place]:
     """A write's version is the time on the proposer's clock."""
     return everywhere(apply.next_version, lambda state, attempt, now_ms: now_ms << LOGICAL_BITS)
 
 
-@_rule("write-back timestamp", breaks="12-linearizable")
+@mutant("write-back timestamp", breaks="12-linearizable")
 def _write_back_renews_the_timestamp() -> Sequence[Place]:
     """A write-back, which changes no value, gives the version a new timestamp."""
     apply_batch = apply.apply_batch
@@ -296,7 +284,7 @@ def _write_back_renews_the_timestamp() -> Sequence[Place]:
     return everywhere(apply_batch, broken)
 
 
-@_rule("expiry", breaks="12-linearizable")
+@mutant("expiry", breaks="12-linearizable")
 def _expiry_not_chosen() -> Sequence[Place]:
     """A proposer reports an expired value as absent without having a tombstone chosen."""
     apply_batch = apply.apply_batch
@@ -310,19 +298,19 @@ def _expiry_not_chosen() -> Sequence[Place]:
     return everywhere(apply_batch, broken)
 
 
-@_rule("reaped", breaks="12-wins-once")
+@mutant("reaped", breaks="12-wins-once")
 def _reaping_leaves_no_mark() -> Sequence[Place]:
     """Reaping a record does not raise the partition's `reaped` mark."""
     return [(PaxosMarks, "raise_reaped", lambda self, partition, timestamp: None)]
 
 
-@_rule("closed", breaks="12-proposals-descend")
+@mutant("closed", breaks="12-proposals-descend")
 def _failed_proposal_stored() -> Sequence[Place]:
     """A replica that holds nothing of a key stores a proposal below `closed`."""
     return [(Replica, "_has_failed", lambda self, partition, version: False)]
 
 
-@_rule("closed, reaping", breaks="12-proposals-descend")
+@mutant("closed, reaping", breaks="12-proposals-descend")
 def _reaped_before_closed() -> Sequence[Place]:
     """A conditional tombstone is reaped before every replica's `closed` has reached its ballot."""
     return [(ReapProof, "has_closed", lambda self, node, partition, ballot: True)]

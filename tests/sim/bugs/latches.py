@@ -1,19 +1,25 @@
-"""Bugs in the latches, which tests/sim/scenarios/test_latches.py must find."""
+"""Mutants of the latches."""
 
 from kvnode.core.latches import quorums, requester
 from kvnode.core.latches.table import LatchTable, can_share
 from kvnode.runtime.peers.latches import IncomingLatches
-from tests.sim.bugs.planted import Mutant
+from tests.sim.bugs.planted import mutant
 
 
+@mutant("any order", breaks="latch-progress")
 def _unordered():
+    """A command waits at its own node first."""
+
     def as_chosen(by_node):
         return [requester._Part(node, modes) for node, modes in by_node.items()]
 
     return [(requester, "_in_order", as_chosen)]
 
 
+@mutant("readers barge", breaks="latch-progress")
 def _barging():
+    """Readers pass a waiting writer."""
+
     def is_compatible(table, request):
         held = table._held
         return all(can_share(mode, held[n][0]) for n, mode in request.modes.items() if n in held)
@@ -21,19 +27,13 @@ def _barging():
     return [(LatchTable, "_is_grantable", is_compatible)]
 
 
-LATCH_MUTANTS = [
-    Mutant("any order", "A command waits at its own node first.", _unordered, "latch-progress"),
-    Mutant(
-        "single replica",
-        "A command latches only one replica.",
-        lambda: [(quorums, "majority_of", lambda _: 1)],
-        "latch-exclusion",
-    ),
-    Mutant("readers barge", "Readers pass a waiting writer.", _barging, "latch-progress"),
-    Mutant(
-        "kept after the stream",
-        "A replica keeps the latches of a stream that has ended.",
-        lambda: [(IncomingLatches, "close", lambda _: None)],
-        "latch-progress",
-    ),
-]
+@mutant("single replica", breaks="latch-exclusion")
+def _single_replica():
+    """A command latches only one replica."""
+    return [(quorums, "majority_of", lambda _: 1)]
+
+
+@mutant("kept after the stream", breaks="latch-progress")
+def _kept_after_the_stream():
+    """A replica keeps the latches of a stream that has ended."""
+    return [(IncomingLatches, "close", lambda _: None)]

@@ -1,4 +1,4 @@
-"""Plants bugs in the store by monkeypatching, for the simulator to find (see tests/sim/bugs).
+"""Plants bugs in the store by monkeypatching, for the simulator to find (see registry.py).
 
 A bug is a list of patches (object, attribute name, replacement), built when the bug is planted. A
 function that is imported by name is replaced in every module that imported it. No file is changed,
@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import wraps
+from functools import partial, wraps
 from types import FunctionType
 from typing import Any
 
@@ -27,24 +27,50 @@ class Mutant:
     """A one-line description of the bug."""
     places: Callable[[], Sequence[Place]]
     breaks: str = ""
-    """The invariant that broke first in the last search for all mutants."""
-    seed: int = 1
-    """The seed of the plan that broke that invariant; a good place to start searching."""
+    """The invariant that breaks in the mutant's history, or in the plan of its seed."""
+    seed: int | None = None
+    """The seed of a random plan that finds the mutant, or None if a scripted history does."""
+
+    @property
+    def topic(self) -> str:
+        """The name of the module that defines the mutant."""
+        return self.places.__module__.rpartition(".")[2]
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """A script that the unmodified store passes, and that breaks an invariant with some mutants."""
+
+    name: str
+    play: Callable[[int], None]
+    """Runs the script and its checks. Only some histories vary with the seed that they receive."""
+    finds: tuple[str, ...]
 
 
 MUTANTS: dict[str, Mutant] = {}
+HISTORIES: list[History] = []
 
 
 def mutant(
-    name: str, *, breaks: str, seed: int
+    name: str, *, breaks: str, seed: int | None = None
 ) -> Callable[[Callable[[], Sequence[Place]]], Mutant]:
     """Register a mutant. The decorated function's docstring becomes its description."""
 
     def add(places: Callable[[], Sequence[Place]]) -> Mutant:
         assert name not in MUTANTS
-        why = (places.__doc__ or "").strip()
+        why = " ".join((places.__doc__ or "").split())
         MUTANTS[name] = made = Mutant(name, why, places, breaks, seed)
         return made
+
+    return add
+
+
+def history(play: Callable[..., None], *finds: str, **options: Any) -> Callable[[Any], Any]:
+    """Register a script that finds the named mutants. `play(script, seed, **options)` runs it."""
+
+    def add(script: Any) -> Any:
+        HISTORIES.append(History(script.__name__, partial(play, script, **options), finds))
+        return script
 
     return add
 

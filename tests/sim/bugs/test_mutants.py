@@ -1,60 +1,15 @@
-"""Random plans detect the mutants, and removing a mutant restores the store's code."""
+"""Mutants fit the code and are removed again, and the search reports only real detections."""
 
 from __future__ import annotations
-
-import os
-from functools import cache
 
 import pytest
 
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.versions import dvvset, merge
 from tests.sim import mutants
-from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.planted import Mutant, Place, everywhere, noted, planted
-from tests.sim.mutants import SEEDS, Hunt, hunt, hunt_all, sample
-from tests.support import measurements
-from tests.support.seeds import run_seed
-
-IN_CI = 2
-"""The number of mutants that a CI run searches for."""
-ALL = "KVNODE_MUTANTS"
-"""The variable that `python -m tests.soak mutants` sets to search for all mutants."""
-
-
-def chosen() -> list[str]:
-    """Return the mutants to look for in this run."""
-    return list(MUTANTS) if os.environ.get(ALL) else sample(list(MUTANTS), IN_CI, run_seed())
-
-
-def seeds_for(names: tuple[str, ...]) -> list[int]:
-    """Return all seeds to try.
-
-    For a sample, the seeds that last found its mutants come first, so that CI stays fast.
-    """
-    every = range(1, SEEDS + 1)
-    first = [] if len(names) == len(MUTANTS) else sorted({MUTANTS[name].seed for name in names})
-    return [*first, *(seed for seed in every if seed not in first)]
-
-
-@cache
-def hunts(names: tuple[str, ...]) -> dict[str, Hunt]:
-    """Return the search results by mutant name. The mutants share their baseline runs."""
-    bugs = [MUTANTS[name] for name in names]
-    return {found.name: found for found in hunt_all(bugs, seeds_for(names))}
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("name", chosen())
-def test_the_mutant_is_found(name: str) -> None:
-    found = hunts(tuple(MUTANTS) if os.environ.get(ALL) else (name,))[name]
-    measurements.report_measurements(
-        f"mutant: {name}", seeds=found.seeds, breaks=found.invariant or "nothing"
-    )
-    assert found.unsound == ()
-    assert found.seed is not None
-    assert not found.invariant.startswith("raised-"), "what is planted does not fit the code"
+from tests.sim.bugs.registry import HISTORIES, MUTANTS, SEEDED
+from tests.sim.mutants import SEEDS, hunt
 
 
 def values(places: list[Place]) -> list[object]:
@@ -130,28 +85,9 @@ def test_a_mutant_that_is_not_found_fails_the_command(
     monkeypatch.setitem(MUTANTS, "harmless", HARMLESS)
     assert mutants.main(["harmless", "--seeds", "1"]) == 1
     assert "| harmless | 1 | not found |" in capsys.readouterr().out
-    with pytest.raises(SystemExit):
-        mutants.main(["armless"])
-    assert "no mutant 'armless'" in capsys.readouterr().err
 
 
-def test_result_row_shows_the_seed_count_and_the_broken_invariant() -> None:
-    found = Hunt("a bug", 7, 7, "1-acknowledged-kept", took_s=3.2)
-    assert found.row == "| a bug | 7 | 1-acknowledged-kept | 3 s |"
-
-
-def test_mutant_sample_keeps_the_order_of_the_list() -> None:
-    some = sample(list(MUTANTS), 5, 1)
-    assert some == [name for name in MUTANTS if name in some]
-    assert len(some) == 5
-
-
-def test_recorded_seed_of_every_mutant_is_within_the_seed_limit() -> None:
-    assert max(bug.seed for bug in MUTANTS.values()) <= SEEDS
-
-
-def test_sampled_mutant_is_first_tried_with_the_seed_that_last_found_it() -> None:
-    rare = "an aborted exchange counts as complete"
-    seeds = seeds_for((rare,))
-    assert seeds[0] == MUTANTS[rare].seed > 5
-    assert sorted(seeds) == seeds_for(tuple(MUTANTS)) == [*range(1, SEEDS + 1)]
+def test_every_mutant_has_either_a_seed_within_the_limit_or_one_history() -> None:
+    scripted = [name for history in HISTORIES for name in history.finds]
+    assert sorted([*SEEDED, *scripted]) == sorted(MUTANTS)
+    assert max(MUTANTS[name].seed for name in SEEDED) <= SEEDS

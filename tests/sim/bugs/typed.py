@@ -6,8 +6,6 @@ scripted history for each. `python -m tests.sim.mutants --typed` searches with r
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 
 from kvnode.core.keys import is_member
@@ -25,28 +23,16 @@ from kvnode.redis.typed.lists import claims, passes
 from kvnode.redis.typed.zsets import repairs, writes
 from kvnode.runtime.clients.validation import Validator
 from kvproto.conditional import Verdict
-from tests.sim.bugs.planted import Mutant, Place, everywhere
-
-TYPED_MUTANTS: dict[str, Mutant] = {}
+from tests.sim.bugs.planted import everywhere, mutant
 
 
-def _rule(name: str, *, breaks: str) -> Callable[[Callable[[], Sequence[Place]]], Mutant]:
-    """Register the mutant of a rule. `breaks` is the invariant that its scripted history breaks."""
-
-    def add(places: Callable[[], Sequence[Place]]) -> Mutant:
-        TYPED_MUTANTS[name] = Mutant(name, inspect.getdoc(places), places, breaks)
-        return TYPED_MUTANTS[name]
-
-    return add
-
-
-@_rule("unswept", breaks="14-deleted-stays-deleted")
+@mutant("unswept", breaks="14-deleted-stays-deleted")
 def _reaps_without_a_sweep():
     """The header of a deleted key is reaped although its members are still stored."""
     return [(Header, "sweep_due", lambda self: None)]
 
 
-@_rule("creation clears", breaks="14-member-stays")
+@mutant("creation clears", breaks="14-member-stays")
 def _creation_raises_the_watermark():
     """Creating a key removes the members that are older than the creation."""
     create = Header.create
@@ -57,7 +43,7 @@ def _creation_raises_the_watermark():
     return [(Header, "create", clearing)]
 
 
-@_rule("last header wins", breaks="14-deleted-stays-deleted")
+@mutant("last header wins", breaks="14-deleted-stays-deleted")
 def _later_header_replaces_the_watermark():
     """A creation cancels an earlier delete that it has not seen."""
     full_header = CounterState.full_header
@@ -69,38 +55,38 @@ def _later_header_replaces_the_watermark():
     return [(CounterState, "full_header", latest)]
 
 
-@_rule("late write", breaks="14-deleted-stays-deleted")
+@mutant("late write", breaks="14-deleted-stays-deleted")
 def _accepts_late_members():
     """A member is written however long ago its command began."""
     return [(Validator, "require_timely", lambda *_: None)]
 
 
-@_rule("sweep without grace", breaks="14-deleted-stays-deleted")
+@mutant("sweep without grace", breaks="14-deleted-stays-deleted")
 def _no_grace_period():
     """A key counts as swept while a member that is older than its delete is still in flight."""
     return everywhere(cleanup.grace_ms, lambda limits: 0)
 
 
-@_rule("sweep despite hints", breaks="14-deleted-stays-deleted")
+@mutant("sweep despite hints", breaks="14-deleted-stays-deleted")
 def _ignores_hints():
     """A key is swept while a fallback node holds a hint for a member."""
     return [(cleanup.RecordCleanup, "_are_hints_delivered", lambda self: True)]
 
 
-@_rule("sweep of two replicas", breaks="14-deleted-stays-deleted")
+@mutant("sweep of two replicas", breaks="14-deleted-stays-deleted")
 def _reads_two_replicas():
     """A sweep reads only two replicas."""
     return [(sweeps, "_replicas", lambda session: 2)]
 
 
-@_rule("sweep stamps now", breaks="14-member-stays")
+@mutant("sweep stamps now", breaks="14-member-stays")
 def _stamps_tombstones_by_the_clock():
     """A sweep's tombstones get the current time instead of the watermark."""
     tombstone = sweeps._tombstone
     return [(sweeps, "_tombstone", lambda *args: tombstone(*args)._replace(timestamp=None))]
 
 
-@_rule("emptying clears", breaks="14-member-stays")
+@mutant("emptying clears", breaks="14-member-stays")
 def _retiring_raises_the_watermark():
     """Removing the last member that a node can see deletes the key."""
     retire = Header.retire
@@ -111,31 +97,31 @@ def _retiring_raises_the_watermark():
     return [(Header, "retire", clearing)]
 
 
-@_rule("never restored", breaks="14-members-exist")
+@mutant("never restored", breaks="14-members-exist")
 def _never_restores_a_header():
     """A member that has outlived its key's delete stays without a header."""
     return [(sweeps, "_first_member", lambda *_: None)]
 
 
-@_rule("never checked", breaks="14-nothing-remains")
+@mutant("never checked", breaks="14-nothing-remains")
 def _never_checks_a_key():
     """Nothing looks at a key whose members have all been removed."""
     return [(cleanup.RecordCleanup, "check_typed_key", lambda *_: None)]
 
 
-@_rule("header reaped despite hints", breaks="14-members-exist")
+@mutant("header reaped despite hints", breaks="14-members-exist")
 def _reaps_despite_hints():
     """A header's tombstone is reaped while a fallback node holds a hint for the key."""
     return everywhere(reaper.may_reap_convergent, lambda *_: True)
 
 
-@_rule("unchecked after reaping", breaks="14-members-exist")
+@mutant("unchecked after reaping", breaks="14-members-exist")
 def _does_not_check_after_reaping():
     """Nothing looks for members of a key whose header has been reaped."""
     return [(reaper, "needs_check", lambda key, record: is_member(key))]
 
 
-@_rule("hidden by a plain delete", breaks="14-deleted-stays-deleted")
+@mutant("hidden by a plain delete", breaks="14-deleted-stays-deleted")
 def _keeps_members_under_a_plain_delete():
     """A check leaves the members that a put or delete of a key without a header has hidden."""
     return [(sweeps, "_has_no_sweep", lambda header: False)]
@@ -144,7 +130,7 @@ def _keeps_members_under_a_plain_delete():
 # ---- sorted sets -------------------------------------------------------------------------------
 
 
-@_rule("member before index", breaks="14-index-agrees")
+@mutant("member before index", breaks="14-index-agrees")
 def _writes_the_member_first():
     """ZADD writes a member before its index entry."""
 
@@ -156,7 +142,7 @@ def _writes_the_member_first():
     return [(writes, "_write_in_order", reversed_order)]
 
 
-@_rule("reader deletes newer entry", breaks="14-member-stays")
+@mutant("reader deletes newer entry", breaks="14-member-stays")
 def _reader_deletes_any_stale_entry():
     """A reader deletes an index entry whose member is still on its way."""
     repair_later = repairs.repair_later
@@ -170,7 +156,7 @@ def _reader_deletes_any_stale_entry():
 # ---- lists -------------------------------------------------------------------------------------
 
 
-@_rule("plain pop", breaks="14-taken-once")
+@mutant("plain pop", breaks="14-taken-once")
 def _pops_by_a_plain_delete():
     """A pop deletes its item with a plain write, instead of claiming it."""
 
@@ -183,13 +169,13 @@ def _pops_by_a_plain_delete():
     return [(claims, "claiming", deleting)]
 
 
-@_rule("no pass", breaks="14-item-stays")
+@mutant("no pass", breaks="14-item-stays")
 def _trusts_its_memory():
     """A home never passes over a whole list again, and so misses items that arrive late."""
     return [(passes, "is_pass_due", lambda *_: False)]
 
 
-@_rule("move deletes first", breaks="14-item-stays")
+@mutant("move deletes first", breaks="14-item-stays")
 def _releases_before_the_put():
     """LMOVE removes its claim before the destination has the item."""
     deliver = claims.deliver
@@ -203,13 +189,13 @@ def _releases_before_the_put():
     return [(claims, "deliver", late)]
 
 
-@_rule("late move under the watermark", breaks="14-item-stays")
+@mutant("late move under the watermark", breaks="14-item-stays")
 def _late_move_keeps_its_timestamp():
     """An LMOVE that is completed much later keeps its timestamp, which no longer counts."""
     return [(claims, "is_long_ago", lambda *_: False)]
 
 
-@_rule("push joins the batch", breaks="14-push-follows")
+@mutant("push joins the batch", breaks="14-push-follows")
 def _push_does_not_wait():
     """A push runs together with the earlier commands of its pipeline."""
     prepare = dispatch.prepare
@@ -224,13 +210,13 @@ def _push_does_not_wait():
 # ---- watched transactions ----------------------------------------------------------------------
 
 
-@_rule("written keys unlocked", breaks="14-runs-isolated")
+@mutant("written keys unlocked", breaks="14-runs-isolated")
 def _locks_only_watched_keys():
     """A transaction locks the keys that it watches, but not the others that it writes."""
     return [(QueuedKeys, "written", [])]
 
 
-@_rule("reads not repeated", breaks="14-runs-isolated")
+@mutant("reads not repeated", breaks="14-runs-isolated")
 def _does_not_repeat_the_reads():
     """EXEC does not repeat the reads that the client has made since WATCH."""
 

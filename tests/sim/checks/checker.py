@@ -8,7 +8,7 @@ Invariants:
 - A check never affects the simulation.
 - A violation raises `Broken` with the invariant's name, the seed and the key's event log.
 
-tests/sim/checks/test_checks.py and tests/sim/bugs/test_mutants.py show that the checks can fail.
+tests/sim/checks/test_checks.py and tests/sim/bugs/test_detection.py show that the checks can fail.
 """
 
 from __future__ import annotations

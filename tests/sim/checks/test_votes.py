@@ -14,8 +14,7 @@ from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
 from tests.sim.checks.story import Broken
 from tests.sim.checks.votes import Votes
-from tests.sim.scenarios.test_cluster import cluster_of
-from tests.sim.scenarios.test_transfers import is_still
+from tests.sim.scenarios.clusters import cluster_of, is_still
 from tests.support.core.topologies import born
 
 S = 1_000_000

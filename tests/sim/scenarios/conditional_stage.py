@@ -1,17 +1,13 @@
-"""A simulated cluster in which a test scripts a history of conditional calls on one key.
+"""The stage for conditional calls on one key.
 
-The nodes, the clients and the checker are those of random plans. The test only decides which links
-are cut and which messages are held back. Repairs of the key are held back from the start, so that
-replicas differ for as long as the history needs.
+Repairs of the key are held back from the start, so that replicas differ for as long as the history
+needs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from itertools import count
 
-from kvnode.core.background_messages import RootsRequest
 from kvnode.core.batch import Family
 from kvnode.core.messages import ClientWrite, PeerMessage, ReplicaRead, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
@@ -20,20 +16,17 @@ from kvnode.core.settings import Limits
 from kvproto.conditional import ConditionalRequest
 from tests.sim.checks.history import OK
 from tests.sim.checks.linearizability import ConditionalCall
+from tests.sim.scenarios.stage import SECOND_US, Stage
 from tests.sim.workloads.conditional_workloads import READ
-from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.conditional_calls import run_call, start_call
 from tests.sim.world.keys import storage_key
 
-SECOND_US = 1_000_000
 KEY, NEIGHBOUR = b"room/?key", b"room/?neighbour"
 """Two keys of one partition."""
 NAME = storage_key("default", KEY)
 STRICT = Keyspace(name="default", sloppy=False)
 LIMITS = Limits(max_skew_ms=1_000, exchange_interval_ms=500)
-
-Selector = Callable[[PeerMessage], bool]
 
 
 def is_accept(message: PeerMessage) -> bool:
@@ -59,40 +52,20 @@ def is_repair(message: PeerMessage) -> bool:
     return is_write and message.kind is WriteKind.REPAIR
 
 
-def is_exchange(message: PeerMessage) -> bool:
-    """Select the requests that begin an anti-entropy exchange."""
-    return type(message) is RootsRequest
-
-
 def is_topology_vote(message: PeerMessage) -> bool:
     """Select the messages by which nodes agree on the next topology epoch."""
     return type(message) is Ballot
 
 
-class Stage:
+class ConditionalStage(Stage):
     """A cluster with conditional writes enabled. `nodes` begins with the key's replicas."""
 
     def __init__(self, *, nodes: int = 3, keyspace: Keyspace = STRICT) -> None:
-        self.world = Cluster(1, nodes=nodes, keyspace=keyspace, limits=LIMITS)
-        self.nodes = tuple(dict.fromkeys((*self.world.owners(NAME), *self.world.hosts)))
+        super().__init__(Cluster(1, nodes=nodes, keyspace=keyspace, limits=LIMITS), NAME)
         self.partition = self.world.partition_of(NAME)
-        self._numbers = count(1)
-        self._holds: list[tuple[Selector, int | None, int | None]] = []
-        for pair, link in self.world.network.links.items():
-            link.holds = partial(self._is_held, *pair)
         self.world.run(SECOND_US // 10)
         assert self.call(self.nodes[0], READ, key=b"?elsewhere").outcome == OK
         self.hold(is_repair)
-
-    # ---- calls -----------------------------------------------------------------------------
-
-    def client(self, *nodes: int) -> Client:
-        """Return a new client that reaches only these nodes."""
-        client = Client(self.world, next(self._numbers))
-        for node in self.world.hosts.keys() - {*nodes}:
-            client.cut(node)
-            client.streams[node].end("unreachable")
-        return client
 
     def call(
         self, node: int, request: ConditionalRequest, *, key: bytes = KEY, timeout_ms: int = 400
@@ -119,53 +92,6 @@ class Stage:
             return call
 
         return retry
-
-    # ---- messages and faults ---------------------------------------------------------------
-
-    def hold(self, select: Selector, source: int | None = None, target: int | None = None) -> None:
-        """Hold back the selected messages, by default on all links."""
-        self._holds.append((select, source, target))
-
-    def allow(self, select: Selector) -> None:
-        """Stop holding back a kind of message. Those that were held stay so."""
-        self._holds = [each for each in self._holds if each[0] is not select]
-
-    def deliver(self, select: Selector, source: int, target: int) -> None:
-        """Deliver the first selected message that was held back on a link."""
-        held = self.world.network.links[source, target].held
-        self.world.inject(source, target, next(filter(select, held)))
-        self.world.run(SECOND_US // 10)
-
-    def _is_held(self, source: int, target: int, message: PeerMessage) -> bool:
-        return any(
-            select(message) and here in (None, source) and there in (None, target)
-            for select, here, there in self._holds
-        )
-
-    def separate(self, some: tuple[int, ...], others: tuple[int, ...]) -> None:
-        """Cut the links between two groups of nodes, and wait until they have noticed."""
-        for a in some:
-            for b in others:
-                self.world.cut(a, b)
-        self.world.run(3 * SECOND_US // 2)
-
-    def heal(self) -> None:
-        """Restore all links."""
-        self.world.heal()
-        self.world.run(SECOND_US // 2)
-
-    def wipe(self, node: int) -> None:
-        """Restart a node with an empty disk."""
-        host = self.world.hosts[node]
-        host.kill()
-        host.wipe()
-        host.start()
-
-    # ---- state -----------------------------------------------------------------------------
-
-    def until(self, condition: Callable[[], bool], *, seconds: int = 40) -> None:
-        """Run until a condition holds, which the history relies on."""
-        assert self.world.run(seconds * SECOND_US, until=condition), "the history went otherwise"
 
     def stored(self, node: int) -> bytes | None:
         """Return a node's encoded record of the key."""

@@ -9,18 +9,13 @@ from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.storage.port import Position
-from tests.sim.scenarios.test_liveness import S, cluster_of
-from tests.sim.world.cluster import Cluster
+from tests.sim.scenarios.clusters import S, epochs, idle_cluster_of
 
 CARTS = CreateKeyspace("carts", {})
 
 
-def epochs(cluster: Cluster) -> set[int]:
-    return {host.identity.topology.epoch for host in cluster.hosts.values() if host.identity}
-
-
 def test_topology_change_proposed_at_one_node_reaches_all(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     outcomes = cluster.change(2, b"id", CARTS)
     cluster.run(2 * S)
     assert [(each.result, each.epoch) for each in outcomes] == [(ProposalResult.MADE, 2)]
@@ -30,7 +25,7 @@ def test_topology_change_proposed_at_one_node_reaches_all(seed: int) -> None:
 def test_topology_changes_with_a_minority_down_which_catches_up_on_restart(
     seed: int,
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     for number in (4, 5):
         cluster.hosts[number].kill()
     outcomes = cluster.change(1, b"id", CARTS)
@@ -47,7 +42,7 @@ def test_topology_changes_with_a_minority_down_which_catches_up_on_restart(
 def test_change_retried_after_its_proposer_is_killed_is_applied_once(
     seed: int, after_ms: int
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     cluster.change(1, b"id", CARTS)
     cluster.run(1_000 * after_ms)
     cluster.hosts[1].kill()
@@ -60,7 +55,7 @@ def test_change_retried_after_its_proposer_is_killed_is_applied_once(
 
 
 def test_partitioned_minority_cannot_change_the_topology(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     for here in (1, 2):
         for there in (3, 4, 5):
             cluster.network.links[here, there].is_cut = True
@@ -75,7 +70,7 @@ def test_partitioned_minority_cannot_change_the_topology(seed: int) -> None:
 def test_node_exits_if_it_cannot_sync_a_decided_topology(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     host, write = cluster.hosts[2], cluster.hosts[2].disk.write
 
     def written(batch: WriteBatch) -> Position:
@@ -89,7 +84,7 @@ def test_node_exits_if_it_cannot_sync_a_decided_topology(
 
 
 def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     host = cluster.hosts[3]
     host.kill()
     host.wipe()
@@ -108,7 +103,7 @@ def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
 
 
 def test_dropped_and_recreated_keyspace_gets_a_new_generation(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     for number, change in enumerate((CARTS, DropKeyspace("carts"), CARTS)):
         outcomes = cluster.change(1 + number, b"%d" % number, change)
         cluster.run(2 * S)

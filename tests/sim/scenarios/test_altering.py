@@ -15,7 +15,7 @@ from kvnode.core.ring.membership import RemoveNode, SteerTransfers, TransferActi
 from kvnode.core.ring.topology import Keyspace, TransferStage
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.history import OK
-from tests.sim.scenarios.test_moving import until
+from tests.sim.scenarios.clusters import until
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 

@@ -9,24 +9,23 @@ from kvnode.core.messages import NodeNumber, PeerMessage, ReplicaWrite, WriteKin
 from kvnode.core.ring.topology import Durability, Keyspace
 from kvnode.core.versions.dvvset import EMPTY
 from tests.sim.checks.checker import FAILED, OK
-from tests.sim.scenarios.test_cluster import KEY, NAME, cluster_of, held, values
+from tests.sim.scenarios.clusters import (
+    CONVERGE_US,
+    KEY,
+    NAME,
+    REAP_US,
+    SLOPPY,
+    STRICT,
+    cluster_of,
+    converge,
+    held,
+    reaped_everywhere,
+    values,
+)
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
-STRICT = Keyspace(name="default", sloppy=False)
-SLOPPY = Keyspace(name="default", sloppy=True)
 SECOND_US = 1_000_000
-CONVERGE_US = 120 * SECOND_US
-"""The time within which a wiped node must have caught up."""
-REAP_US = 100 * SECOND_US
-
-
-def converge(cluster: Cluster) -> None:
-    """Run until all replicas are equal, and check their hash trees."""
-    cluster.run(CONVERGE_US, until=cluster.are_owners_equal)
-    assert cluster.are_owners_equal(), f"seed {cluster.seed}: owners stay different"
-    for host in cluster.hosts.values():
-        host.check_trees()
 
 
 def repaired(cluster: Cluster) -> int:
@@ -37,10 +36,6 @@ def repaired(cluster: Cluster) -> int:
         for incarnation in incarnations
         if incarnation is not None
     )
-
-
-def reaped_everywhere(cluster: Cluster) -> bool:
-    return all(held(cluster, node) == EMPTY for node in cluster.owners(NAME))
 
 
 def reader(cluster: Cluster, number: int) -> Client:

@@ -8,11 +8,11 @@ import pytest
 
 from kvnode.core.quorum.write_op import WriteOp
 from tests.sim.run import run
+from tests.sim.scenarios.clusters import sizes_of_bundles
 from tests.sim.workloads import operations as workloads
 from tests.sim.workloads.generate import generate
 from tests.sim.workloads.operations import Workloads
 from tests.sim.workloads.plan import Operation
-from tests.sim.workloads.test_workloads import sizes_of_bundles
 
 TOGETHER = 5
 

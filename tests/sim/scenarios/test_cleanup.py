@@ -10,19 +10,19 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.versions.types.counter import CounterState
+from tests.sim.bugs.histories.cleanup import replica_starts_from_a_copy_made_before_the_delete
 from tests.sim.checks.cleanup_checks import describe
+from tests.sim.checks.excuses import Excuse
 from tests.sim.checks.history import NOT_APPLIED
 from tests.sim.checks.story import Broken
 from tests.sim.run import run
+from tests.sim.scenarios.counter_stage import ITEM, staging
 from tests.sim.workloads.cleanup_workloads import CleanupWorkloads
 from tests.sim.workloads.generate import CLEANUP_SEEDS, generate
-from tests.sim.workloads.plan import Operation
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
-
-ITEM = Operation(id="o", at_us=0, client=0, kind="", keyspace="default", key="#key")
 
 
 @pytest.mark.slow
@@ -72,3 +72,11 @@ def test_checker_detects_a_delete_that_keeps_the_increments(monkeypatch):
 
 def test_number_is_described_by_the_positions_of_its_increments():
     assert [describe(number) for number in (0, 1 + 16, 8, -4)] == ["[]", "[0, 2]", "[1, 1]", "-4"]
+
+
+@pytest.mark.slow
+def test_old_copy_brings_increments_back_if_the_key_was_used_again():
+    with staging():
+        stage = replica_starts_from_a_copy_made_before_the_delete(is_used_again=True)
+        stage.check()
+        assert stage.world.watch.excuses.used[Excuse.COUNTER_ROLLBACK]

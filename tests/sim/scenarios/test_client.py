@@ -12,8 +12,7 @@ from kvnode.core.keys import encode_key
 from tests.sim.checks.checker import FAILED, NOT_APPLIED, OK, UNCERTAIN
 from tests.sim.checks.excuses import Excuse
 from tests.sim.checks.story import Broken
-from tests.sim.scenarios.test_anti_entropy import CONVERGE_US, REAP_US, reaped_everywhere
-from tests.sim.scenarios.test_hints import cluster_of as sloppy_cluster_of
+from tests.sim.scenarios.clusters import CONVERGE_US, REAP_US, reaped_everywhere, sloppy_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 

@@ -1,4 +1,4 @@
-"""Step-by-step failure scenarios in whole clusters, and helpers that other test files share.
+"""Step-by-step failure scenarios in whole clusters.
 
 Hints and anti-entropy have their own files, test_hints.py and test_anti_entropy.py.
 """
@@ -12,7 +12,7 @@ import pytest
 
 from kvclient._routing.retry import Code, Refusal
 from kvnode.core.batch import Family
-from kvnode.core.keys import StorageKey, encode_key
+from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     NodeNumber,
     PeerMessage,
@@ -20,70 +20,33 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     WriteKind,
 )
-from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.settings import Limits
-from kvnode.core.versions.dvvset import EMPTY, Record, check
+from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import Encoded, decode, encode, make_version
-from tests.sim.checks.checker import FAILED, NOT_APPLIED, OK, UNCERTAIN, cores
+from tests.sim.checks.checker import FAILED, NOT_APPLIED, OK, cores
 from tests.sim.checks.healing import end_well
+from tests.sim.scenarios.clusters import (
+    KEY,
+    NAME,
+    SIBLINGS,
+    cluster_of,
+    conflicted,
+    held,
+    holds,
+    relink,
+    values,
+)
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
-
-KEY = b"k"
-NAME = encode_key("default", KEY)
-SIBLINGS = Keyspace(name="default", sloppy=False, resolve=Resolve.SIBLINGS)
-
 
 QUIET = Limits(exchange_interval_ms=86_400_000)
 """Limits that effectively disable anti-entropy, so that a stale replica stays stale."""
 
 
-def cluster_of(
-    seed: int, *, keyspace: Keyspace | None = None, limits: Limits | None = None
-) -> Cluster:
-    """Return a cluster of five linked nodes."""
-    cluster = Cluster(seed, keyspace=keyspace, limits=limits)
-    cluster.run(10_000)
-    return cluster
-
-
-def relink(cluster: Cluster) -> None:
-    """Restore all links, which resets their connections, and wait until running nodes relink."""
-    cluster.heal()
-    cluster.run(10_000)
-    incarnations = [
-        host.incarnation for host in cluster.hosts.values() if host.incarnation is not None
-    ]
-    others = len(incarnations) - 1
-    assert cluster.run(
-        5_000_000,
-        until=lambda: all(
-            len(incarnation.coordinator.reachable) == others for incarnation in incarnations
-        ),
-    )
-
-
-def held(cluster: Cluster, node: NodeNumber, key: StorageKey = NAME) -> Record:
-    """Return a node's stored record of a key."""
-    (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [key])
-    assert data is None or isinstance(data, bytes)
-    return decode(key, data) if data else EMPTY
-
-
-def values(record: Record) -> list[bytes]:
-    return sorted(version.value for version in record.versions)
-
-
 def corrupt(cluster: Cluster, node: NodeNumber, key: StorageKey = NAME) -> None:
     """Flip a bit of a record on a node's disk."""
     cluster.hosts[node].disk.garble(Family.RECORDS, key)
-
-
-def holds(cluster: Cluster, node: NodeNumber, value: bytes) -> bool:
-    """Return whether a node's record of KEY contains this value."""
-    (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [NAME])
-    return isinstance(data, bytes) and value in [v.value for v in decode(NAME, data).versions]
 
 
 def is_write(message: PeerMessage) -> bool:
@@ -105,26 +68,6 @@ def test_violation_report_has_the_seed_and_the_event_log_of_the_key(seed: int) -
 
 
 # --- conflicts and repair -------------------------------------------------------------------------
-
-
-def conflicted(seed: int, *, limits: Limits | None = None) -> tuple[Cluster, list[NodeNumber]]:
-    """Return a cluster with A on two replicas and a concurrent B only on the third."""
-    cluster = cluster_of(seed, limits=limits)
-    a, b, c = cluster.owners(NAME)
-    for other in (a, b):
-        cluster.network.links[other, c].holds = lambda _: True
-    assert Client(cluster, 90).put(KEY, b"A", at=a).outcome == OK
-    for other in (a, b):
-        cluster.network.forget(other, c)
-        cluster.network.links[c, other].holds = lambda _: True
-    blind = Client(cluster, 91, restamps=False)
-    blind.prefers = c
-    write = blind.put(KEY, b"B", wait=False)
-    cluster.run(2 * DEADLINE_US)
-    assert write.outcome == UNCERTAIN
-    for other in (a, b):
-        cluster.network.forget(c, other)
-    return cluster, [a, b, c]
 
 
 @pytest.mark.slow

@@ -24,12 +24,11 @@ from tests.sim.scenarios.conditional_stage import (
     KEY,
     NAME,
     NEIGHBOUR,
-    SECOND_US,
-    Stage,
+    ConditionalStage,
     is_accept,
-    is_exchange,
     is_repair,
 )
+from tests.sim.scenarios.stage import SECOND_US, is_exchange
 from tests.sim.workloads.conditional_workloads import KINDS, READ, ConditionalWorkloads
 from tests.sim.workloads.plan import Operation
 from tests.sim.world.client import Client
@@ -48,7 +47,7 @@ def workloads_on(stage):
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "busy_lock"])
 def test_every_kind_of_operation_succeeds_in_a_healthy_cluster(kind):
-    stage = Stage()
+    stage = ConditionalStage()
     if kind not in ("reserve", "next", "lock"):
         assert stage.call(stage.nodes[0], CREATE).outcome == OK
     workloads = workloads_on(stage)
@@ -62,7 +61,7 @@ def test_every_kind_of_operation_succeeds_in_a_healthy_cluster(kind):
 
 @pytest.mark.slow
 def test_busy_lock_delays_neither_a_wiped_replica_nor_reaping_in_its_partition():
-    stage = Stage()
+    stage = ConditionalStage()
     stage.allow(is_repair)
     a, _, c = stage.nodes
     assert stage.call(a, CREATE).outcome == stage.call(a, DELETE).outcome == OK
@@ -87,7 +86,7 @@ def test_busy_lock_delays_neither_a_wiped_replica_nor_reaping_in_its_partition()
 def test_tombstone_that_is_never_reaped_is_a_violation(monkeypatch):
     monkeypatch.setattr(ReapProof, "has_closed", lambda *_: False)
     monkeypatch.setattr(healing, "_WAIT_US", 5 * SECOND_US)
-    stage = Stage()
+    stage = ConditionalStage()
     assert stage.call(stage.nodes[0], READ).outcome == OK  # This writes a tombstone.
 
     with pytest.raises(Broken, match="12-nothing-remains"):
@@ -104,7 +103,7 @@ def test_promise_without_any_conditional_call_is_a_violation():
 
 @pytest.mark.parametrize("value", [b"x", b"never written"])
 def test_plain_get_of_a_deleted_or_unwritten_value_is_a_violation(value):
-    stage = Stage()
+    stage = ConditionalStage()
     for request in (CREATE, DELETE):
         assert stage.call(stage.nodes[0], request).outcome == OK
         stage.world.run(1_000)
@@ -139,7 +138,7 @@ def read_replaced_value(stage, key, version, monkeypatch):
 def test_missed_plain_put_is_excused_only_if_it_met_a_failure_or_overlapped_a_call(
     put, has_faults, is_excused, monkeypatch
 ):
-    stage, key = Stage(nodes=4, keyspace=Keyspace(name="default")), b"room/~mixed"
+    stage, key = ConditionalStage(nodes=4, keyspace=Keyspace(name="default")), b"room/~mixed"
     stage.world.watch.conditional.has_faults = has_faults
     first, client = stage.nodes[0], stage.client(stage.nodes[0])
 
@@ -173,7 +172,7 @@ def test_missed_plain_put_is_excused_only_if_it_met_a_failure_or_overlapped_a_ca
 def test_undetected_rollback_excuses_only_later_calls_on_the_keys_that_the_node_voted_on(
     key, is_before_rollback, is_excused
 ):
-    stage = Stage()
+    stage = ConditionalStage()
     world, (a, b, c) = stage.world, stage.nodes
 
     def read_unwritten_value():
@@ -192,7 +191,7 @@ def test_undetected_rollback_excuses_only_later_calls_on_the_keys_that_the_node_
     if not is_before_rollback:
         if key != KEY:  # The other two replicas decide this call.
             world.hosts[c].kill()
-            stage.heal()
+            stage.reconnect()
         read_unwritten_value()
 
     if is_excused:
@@ -206,7 +205,7 @@ def test_undetected_rollback_excuses_only_later_calls_on_the_keys_that_the_node_
 @pytest.mark.slow
 @pytest.mark.parametrize("is_witness_reachable", [False, True])
 def test_restored_replica_loses_a_write_only_if_no_peer_notices(is_witness_reachable):
-    stage = Stage()
+    stage = ConditionalStage()
     world, (a, b, c) = stage.world, stage.nodes
     stage.separate((a,), (b, c))
     image = world.hosts[c].disk.image()
@@ -229,11 +228,11 @@ def test_restored_replica_loses_a_write_only_if_no_peer_notices(is_witness_reach
 
 @pytest.mark.slow
 def test_tombstone_may_stay_if_an_earlier_proposal_was_lost_with_its_proposer():
-    stage = Stage()
+    stage = ConditionalStage()
     a = stage.nodes[0]
     assert stage.call(a, CREATE, key=NEIGHBOUR).outcome == OK
     stage.hold(is_exchange)
-    stage.hold(is_accept, a)
+    stage.hold(is_accept, (a,))
     assert stage.call(a, CREATE).outcome == UNCERTAIN
     stage.allow(is_accept)
     assert stage.call(a, DELETE, key=NEIGHBOUR).outcome == OK

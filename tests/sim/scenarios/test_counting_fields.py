@@ -6,14 +6,14 @@ import pytest
 
 from kvnode.core.messages import ReplicaWrite
 from tests.sim.checks.history import OK
-from tests.sim.scenarios.conditional_stage import is_exchange
-from tests.sim.scenarios.typed_stage import KEY, Stage, is_member_write, staging
+from tests.sim.scenarios.stage import is_exchange
+from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging
 
 
 @pytest.fixture
 def stage():
     with staging():
-        yield Stage(cleanup_grace_ms=60_000)
+        yield TypedStage(cleanup_grace_ms=60_000)
 
 
 def keep_stale(stage, node):

@@ -21,8 +21,8 @@ from kvnode.core.ring.changes import (
 )
 from kvnode.core.ring.topology import Keyspace
 from kvproto import kv_pb2
-from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.planted import planted
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.invariants import check_kept, remains
 from tests.sim.checks.story import Broken

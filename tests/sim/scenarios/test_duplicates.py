@@ -9,8 +9,7 @@ import pytest
 
 from kvnode.core.ring.topology import Keyspace, Resolve
 from tests.sim.checks.checker import OK
-from tests.sim.scenarios.test_cluster import KEY, NAME, cluster_of, held, values
-from tests.sim.scenarios.test_hints import cluster_of as sloppy_cluster_of
+from tests.sim.scenarios.clusters import KEY, NAME, cluster_of, held, sloppy_cluster_of, values
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
 

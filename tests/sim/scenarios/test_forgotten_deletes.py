@@ -11,7 +11,7 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import decode
 from tests.sim.checks.checker import OK
-from tests.sim.scenarios.test_hints import cluster_of, kept_for, pending
+from tests.sim.scenarios.clusters import kept_for, pending, sloppy_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
@@ -31,7 +31,7 @@ def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None
     The third replica has reaped the delete. No hint is pending for it, so it forgets the delete
     before its next exchange with the other two.
     """
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     partition = cluster.partition_of(encode_key("default", b"k"))
     names = sorted(
         (encode_key("default", b"%d" % at), b"%d" % at)
@@ -83,7 +83,7 @@ def test_write_older_than_a_reaped_delete_is_removed_only_with_proof_or_as_super
     Its node clock must still come to cover them: if they arrived from elsewhere later, no other
     replica could say that they are obsolete.
     """
-    cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
+    cluster = sloppy_cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     name = encode_key("default", b"k")
     a, b, away = owners = cluster.owners(name)
     assert Client(cluster, 1).delete(b"k", at=a).outcome == OK

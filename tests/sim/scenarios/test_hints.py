@@ -2,56 +2,24 @@
 
 from __future__ import annotations
 
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import split_hint_key
-from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import NodeNumber, ReplicaWriteReply
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.versions.dvvset import EMPTY, Record
-from kvnode.core.versions.record import decode
+from kvnode.core.versions.dvvset import Record
 from tests.sim.checks.checker import NOT_APPLIED, OK
+from tests.sim.scenarios.clusters import (
+    KEY,
+    NAME,
+    deliver_hints,
+    held,
+    kept_for,
+    pending,
+    places,
+    sloppy_cluster_of,
+)
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
-KEY = b"k"
-NAME = encode_key("default", KEY)
-SLOPPY = Keyspace(name="default", sloppy=True)
 A_WHILE_US = 30_000_000
-
-
-def cluster_of(seed: int, *, keyspace: Keyspace = SLOPPY, nodes: int = 5) -> Cluster:
-    """Return a cluster of linked nodes."""
-    cluster = Cluster(seed, keyspace=keyspace, nodes=nodes)
-    cluster.run(10_000)
-    return cluster
-
-
-def places(cluster: Cluster) -> tuple[list[NodeNumber], list[NodeNumber]]:
-    """Return the key's replicas and its fallback nodes."""
-    owners = list(cluster.owners(NAME))
-    return owners, [node for node in cluster.hosts if node not in owners]
-
-
-def held(cluster: Cluster, node: NodeNumber) -> Record:
-    """Return a replica's stored record of KEY."""
-    (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [NAME])
-    assert data is None or isinstance(data, bytes)
-    return decode(NAME, data) if data else EMPTY
-
-
-def kept_for(cluster: Cluster, node: NodeNumber) -> list[tuple[NodeNumber, StorageKey]]:
-    """Return the hints in a node's store."""
-    pairs = cluster.hosts[node].engine.scan(Family.HINTS, b"", None, 100)
-    return [split_hint_key(name) for name, _ in pairs]
-
-
-def pending(cluster: Cluster) -> int:
-    return sum(len(kept_for(cluster, node)) for node in cluster.hosts)
-
-
-def settle(cluster: Cluster) -> None:
-    cluster.heal()
-    assert cluster.run(A_WHILE_US, until=lambda: pending(cluster) == 0)
 
 
 def values(record: Record) -> list[bytes]:
@@ -66,19 +34,19 @@ def away(cluster: Cluster, *nodes: NodeNumber) -> None:
 
 
 def test_write_for_an_unreachable_replica_is_hinted_on_a_fallback_and_handed_off(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, b, c), fallbacks = places(cluster)
     away(cluster, c)
     assert Client(cluster, 1).put(KEY, b"v", at=a).outcome == OK
     cluster.run(1_000_000)
     assert [kept_for(cluster, node) for node in fallbacks].count([(c, NAME)]) == 1
     assert values(held(cluster, c)) == []
-    settle(cluster)
+    deliver_hints(cluster)
     assert [values(held(cluster, node)) for node in (a, b, c)] == [[b"v"]] * 3
 
 
 def test_hints_that_completed_a_quorum_survive_power_loss_on_the_fallbacks(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, b, c), fallbacks = places(cluster)
     away(cluster, b, c)
     assert Client(cluster, 1).put(KEY, b"v", at=a).outcome == OK
@@ -88,12 +56,12 @@ def test_hints_that_completed_a_quorum_survive_power_loss_on_the_fallbacks(seed:
     cluster.run(5_000_000)
     for node in fallbacks:
         cluster.hosts[node].start()
-    settle(cluster)
+    deliver_hints(cluster)
     assert [values(held(cluster, node)) for node in (a, b, c)] == [[b"v"]] * 3
 
 
 def test_fallbacks_serve_writes_and_reads_when_all_replicas_are_unreachable(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     owners, fallbacks = places(cluster)
     away(cluster, *owners)
     writer = Client(cluster, 1)
@@ -101,7 +69,7 @@ def test_fallbacks_serve_writes_and_reads_when_all_replicas_are_unreachable(seed
     assert writer.put(KEY, b"v2", at=fallbacks[1]).outcome == OK
     read = Client(cluster, 2).get(KEY, at=fallbacks[0])
     assert (read.outcome, read.value) == (OK, b"v2")
-    settle(cluster)
+    deliver_hints(cluster)
     assert Client(cluster, 3).get(KEY, r=3).value == b"v2"
 
 
@@ -109,7 +77,7 @@ def test_hints_superseded_on_a_fallback_leave_no_gap_in_the_node_clocks_of_repli
     seed: int,
 ) -> None:
     """A gap would block reaping of tombstones that cover it, and fail sessions that saw it."""
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     owners, fallbacks = places(cluster)
     away(cluster, *owners)
     writer = Client(cluster, 1)
@@ -118,7 +86,7 @@ def test_hints_superseded_on_a_fallback_leave_no_gap_in_the_node_clocks_of_repli
     incarnations = {node: host.incarnation for node, host in cluster.hosts.items()}
     writer_s = incarnations[fallbacks[0]]
     assert writer_s is not None
-    settle(cluster)
+    deliver_hints(cluster)
 
     def node_clock() -> list[int]:
         partition, actor = cluster.partition_of(NAME), writer_s.replica.actor
@@ -133,7 +101,7 @@ def test_hints_superseded_on_a_fallback_leave_no_gap_in_the_node_clocks_of_repli
 
 
 def test_strict_keyspace_rejects_a_write_without_a_quorum_of_replicas(seed: int) -> None:
-    cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
+    cluster = sloppy_cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     (a, b, c), fallbacks = places(cluster)
     away(cluster, b, c)
     writer = Client(cluster, 1)
@@ -143,7 +111,7 @@ def test_strict_keyspace_rejects_a_write_without_a_quorum_of_replicas(seed: int)
 
 
 def test_fallback_without_a_hint_does_not_count_towards_the_read_quorum(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, b, c), _ = places(cluster)
     assert Client(cluster, 1).put(KEY, b"v", at=a).outcome == OK
     away(cluster, b, c)
@@ -151,7 +119,7 @@ def test_fallback_without_a_hint_does_not_count_towards_the_read_quorum(seed: in
 
 
 def test_lost_acknowledgement_of_a_hint_causes_a_harmless_second_delivery(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, _, c), fallbacks = places(cluster)
     away(cluster, c)
     assert Client(cluster, 1).put(KEY, b"v", at=a).outcome == OK
@@ -165,12 +133,12 @@ def test_lost_acknowledgement_of_a_hint_causes_a_harmless_second_delivery(seed: 
     assert pending(cluster) == 1
     for node in fallbacks:
         cluster.network.forget(c, node)
-    settle(cluster)
+    deliver_hints(cluster)
     assert values(held(cluster, c)) == [b"v"]
 
 
 def test_write_hinted_during_the_delivery_of_an_older_hint_is_delivered_too(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, _, c), fallbacks = places(cluster)
     away(cluster, c)
     writer = Client(cluster, 1)
@@ -187,12 +155,12 @@ def test_write_hinted_during_the_delivery_of_an_older_hint_is_delivered_too(seed
     cluster.run(1_000_000)
     for node in fallbacks:
         cluster.network.release(c, node)
-    settle(cluster)
+    deliver_hints(cluster)
     assert values(held(cluster, c)) == [b"v2"]
 
 
 def test_session_reads_its_write_from_a_fallback_just_after_a_partition_heals(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, b, c), fallbacks = places(cluster)
     assert Client(cluster, 1).put(KEY, b"old", at=a).outcome == OK
     away(cluster, a, b, c)

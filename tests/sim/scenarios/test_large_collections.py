@@ -7,8 +7,7 @@ import pytest
 from kvnode.core.antientropy import range_cursor
 from kvnode.core.antientropy.exchange import PAGE
 from tests.sim.checks.checker import OK
-from tests.sim.scenarios.test_anti_entropy import STRICT, converge
-from tests.sim.scenarios.test_cluster import cluster_of
+from tests.sim.scenarios.clusters import STRICT, cluster_of, converge
 from tests.sim.world.client import Client
 from tests.sim.world.keys import storage_key
 

@@ -3,10 +3,7 @@
 import pytest
 
 from kvnode.core.latches import requester
-from tests.sim.bugs.latches import LATCH_MUTANTS
-from tests.sim.bugs.planted import planted
-from tests.sim.checks.story import Broken
-from tests.sim.scenarios.typed_stage import KEY, Stage, is_member_write, staging
+from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging
 from tests.sim.workloads.latch_workload import SECOND_US, LatchWorkload
 
 
@@ -19,17 +16,10 @@ def test_latches_exclude_make_progress_and_do_not_leak(seed, nodes, part_size, m
     assert workload.grants > 500
 
 
-@pytest.mark.parametrize("mutant", LATCH_MUTANTS, ids=lambda mutant: mutant.name)
-def test_latch_workload_finds_the_mutant(mutant):
-    with planted(mutant), pytest.raises(Broken) as broken:
-        LatchWorkload(mutant.seed, 5).run()
-    assert broken.value.invariant == mutant.breaks
-
-
 @pytest.fixture
 def stage():
     with staging():
-        yield Stage(isolates=True, timeout_ms=5_000)
+        yield TypedStage(isolates=True, timeout_ms=5_000)
 
 
 def hold_key(stage, node):
@@ -64,7 +54,7 @@ def test_running_command_replaces_the_latch_that_a_restarted_replica_has_forgott
 
 def test_both_sides_of_a_partition_write_and_only_the_minority_reports_it(caplog):
     with staging():
-        stage = Stage(nodes=5, isolates=True)
+        stage = TypedStage(nodes=5, isolates=True)
         a, _, c, d, _ = stage.nodes
         stage.separate((c, d))
         assert stage.call(a, f"SADD {KEY} x") == stage.call(c, f"SADD {KEY} y") == 1

@@ -6,39 +6,16 @@ import random
 
 import pytest
 
-from kvnode.core.keys import encode_key
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.peers.inbound import InboundLink
 from tests.sim.checks.checker import OK
+from tests.sim.scenarios.clusters import KEY, MS, NAME, S, idle_cluster_of, peer_states
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
 
-MS = 1_000
-S = 1_000_000
 MINUTE_US = 60 * S
-KEY = b"k"
-NAME = encode_key("default", KEY)
-
-
-def cluster_of(seed: int, *, sloppy: bool = True) -> Cluster:
-    """Return a cluster of five nodes that have been up and idle for a while."""
-    cluster = Cluster(seed, keyspace=Keyspace(name="default", sloppy=sloppy))
-    cluster.run(5 * S)
-    assert all(peer_state is PeerState.UP for peer_state in peer_states(cluster).values())
-    return cluster
-
-
-def peer_states(cluster: Cluster) -> dict[tuple[NodeNumber, NodeNumber], PeerState]:
-    """Return each running node's view of each peer."""
-    return {
-        (here, there): host.links.peer_state(there)
-        for here, host in cluster.hosts.items()
-        for there in cluster.hosts
-        if here != there and host.links is not None
-    }
 
 
 def state_changes(
@@ -64,7 +41,7 @@ def test_heartbeats_are_encoded_only_on_new_or_faulty_links_or_with_a_new_topolo
         answer(self)
 
     monkeypatch.setattr(InboundLink, "answer_heartbeat", noting)
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     assert len(received) >= 5 * 4, "the first of each stream"
     received.clear()
     cluster.run(S)
@@ -105,7 +82,7 @@ def read_until(cluster: Cluster, clients: list[Client], until_us: int) -> None:
 
 
 def test_all_peers_notice_a_killed_node_within_milliseconds(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     cluster.hosts[3].kill()
     cluster.run(5 * MS)
     assert all(
@@ -115,7 +92,7 @@ def test_all_peers_notice_a_killed_node_within_milliseconds(seed: int) -> None:
 
 
 def test_restarted_node_is_marked_up_within_milliseconds(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     for _ in range(5):  # repeats do not slow it: each is a new incarnation
         cluster.hosts[3].kill()
         cluster.run(5 * MS)
@@ -126,7 +103,7 @@ def test_restarted_node_is_marked_up_within_milliseconds(seed: int) -> None:
 
 @pytest.mark.parametrize("one_way", [False, True])
 def test_isolated_node_is_marked_down_by_all_within_two_seconds(seed: int, one_way: bool) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     for other in (1, 2, 4, 5):
         cluster.cut(3, other, one_way=one_way)
     cluster.run(2 * S)
@@ -137,7 +114,7 @@ def test_isolated_node_is_marked_down_by_all_within_two_seconds(seed: int, one_w
 
 
 def test_all_nodes_are_marked_up_within_a_second_after_a_partition_heals(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     cluster.isolate(3)
     cluster.run(10 * S)
     cluster.heal()
@@ -147,7 +124,7 @@ def test_all_nodes_are_marked_up_within_a_second_after_a_partition_heals(seed: i
 
 @pytest.mark.slow
 def test_one_way_cut_under_load_marks_the_peer_down_once_and_fails_no_write(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     clients = [Client(cluster, number) for number in range(3)]
     cut_us = cluster.now_us
     cluster.cut(3, 1, one_way=True)
@@ -167,7 +144,7 @@ def test_lossy_links_change_a_peer_state_at_most_three_times_a_minute(
 ) -> None:
     # This is harsher than TCP, which would only delay the messages.
     for _ in range(scaled(1, soak=20)):
-        cluster = cluster_of(rng.getrandbits(32))
+        cluster = idle_cluster_of(rng.getrandbits(32))
         clients = [Client(cluster, number) for number in range(3)]
         for link in cluster.network.links.values():
             link.drops = drops
@@ -178,7 +155,7 @@ def test_lossy_links_change_a_peer_state_at_most_three_times_a_minute(
 
 
 def test_requests_to_an_unresponsive_replica_fail_over_after_failover_ms(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     reader = Client(cluster, 1)
     assert reader.put(KEY, b"v", at=a).outcome == OK
@@ -194,7 +171,7 @@ def test_requests_to_an_unresponsive_replica_fail_over_after_failover_ms(seed: i
 def test_isolated_node_suspects_peers_after_failover_ms_despite_earlier_slow_links(
     seed: int,
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     a, *others = cluster.owners(NAME)
     usual = {pair: link.delay_us for pair, link in cluster.network.links.items()}
     for delay_us in (None, (60 * MS, 70 * MS)) * 10:
@@ -211,7 +188,7 @@ def test_isolated_node_suspects_peers_after_failover_ms_despite_earlier_slow_lin
 @pytest.mark.slow
 def test_same_seed_gives_the_same_peer_state_changes(seed: int) -> None:
     def changes() -> list[tuple[int, NodeNumber, object]]:
-        cluster = cluster_of(seed)
+        cluster = idle_cluster_of(seed)
         for link in cluster.network.links.values():
             link.drops = 0.3
         cluster.run(20 * S)

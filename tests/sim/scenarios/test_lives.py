@@ -14,7 +14,7 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
 from tests.sim.checks import steps
 from tests.sim.checks.checker import OK, cores
-from tests.sim.scenarios.test_cluster import KEY, NAME, cluster_of, relink
+from tests.sim.scenarios.clusters import KEY, NAME, cluster_of, relink
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 

@@ -19,8 +19,7 @@ from kvnode.core.ring.topology import Durability, Keyspace
 from tests.sim.bugs.planted import Mutant, Place, planted
 from tests.sim.checks.checker import OK
 from tests.sim.checks.invariants import check_full
-from tests.sim.scenarios.test_anti_entropy import CONVERGE_US, REAP_US, reaped_everywhere
-from tests.sim.scenarios.test_cluster import KEY
+from tests.sim.scenarios.clusters import CONVERGE_US, KEY, REAP_US, reaped_everywhere
 from tests.sim.world import disk
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster

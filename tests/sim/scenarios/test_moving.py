@@ -5,21 +5,17 @@ No write may be lost, no deleted value may return, and no data may remain on a f
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import Keyspace, TransferStage
 from tests.sim.checks.checker import OK
 from tests.sim.checks.healing import end_well
-from tests.sim.scenarios.test_cluster import cluster_of
+from tests.sim.scenarios.clusters import STRICT, cluster_of, until
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
 SECOND_US = 1_000_000
-LATEST_US = 200 * SECOND_US
-STRICT = Keyspace(name="default", sloppy=False)
 KEYS = [b"key %d" % each for each in range(60)]
 WEIGHED = 5
 """The node whose weight changes, so that it loses its partitions and gains some again."""
@@ -46,12 +42,6 @@ def weigh(cluster: Cluster, weight: float) -> None:
 def _waited(cluster: Cluster, outcomes: list) -> list:  # type: ignore[type-arg]
     assert cluster.run(10 * SECOND_US, until=lambda: bool(outcomes)), cluster.seed
     return outcomes
-
-
-def until(cluster: Cluster, holds: Callable[[], bool]) -> None:
-    """Run until a condition holds."""
-    message = f"seed {cluster.seed}: {cluster.topology.transfers[:2]}, {cluster.topology.goals[:2]}"
-    assert cluster.run(LATEST_US, until=holds), message
 
 
 def has_moved(cluster: Cluster) -> bool:

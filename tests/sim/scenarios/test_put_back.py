@@ -16,7 +16,7 @@ from kvnode.core.ring.changes import RemoveNode
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.checks.checker import FAILED, OK
 from tests.sim.checks.story import Broken
-from tests.sim.scenarios.test_cluster import KEY, NAME, cluster_of
+from tests.sim.scenarios.clusters import KEY, NAME, cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 

@@ -18,8 +18,7 @@ from tests.sim.bugs.planted import Mutant, planted
 from tests.sim.checks.checker import OK, Read, Write
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.story import Broken
-from tests.sim.scenarios.test_cluster import KEY, NAME, cluster_of, held, values
-from tests.sim.scenarios.test_settling import answer, logged
+from tests.sim.scenarios.clusters import KEY, NAME, answer, cluster_of, held, logged, values
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 

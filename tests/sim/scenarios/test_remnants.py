@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, NAME, Stage, staging
+from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, NAME, TypedStage, staging
 from tests.sim.world.redis_front import Connection
 
 
@@ -24,7 +24,7 @@ def call(stage, node, line):
 @pytest.mark.parametrize("begin", [f"INCR {KEY}", f"SADD {KEY} old"])
 def test_each_append_applies_once_and_the_deleted_key_is_reaped(rng, begin, end):
     with staging():
-        stage = Stage()
+        stage = TypedStage()
         first, sent = stage.nodes[0], {}
         assert call(stage, first, "SETNX other v") == 1
         assert call(stage, first, begin) == call(stage, first, end) == 1

@@ -39,28 +39,22 @@ from kvnode.core.versions.record import encode
 from tests.sim.checks.checker import OK, Read, Write
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.invariants import check_kept
-from tests.sim.scenarios.test_cluster import KEY, NAME, cluster_of, conflicted, held, values
+from tests.sim.scenarios.clusters import (
+    KEY,
+    NAME,
+    answer,
+    cluster_of,
+    conflicted,
+    held,
+    logged,
+    values,
+)
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
 
 A_WHILE_US = 60_000_000
 NEWEST = Keyspace(name="default", sloppy=False, resolve=Resolve.NEWEST)
-
-
-def answer(cluster: Cluster, *, at: NodeNumber | None = None) -> bytes | None:
-    """Return the value of a read from all replicas, which must succeed."""
-    read = Client(cluster, 80).get(KEY, at=at, r=3)
-    assert read.outcome == OK
-    return read.value
-
-
-def logged(cluster: Cluster) -> dict[NodeNumber, list[bytes]]:
-    """Return the values in each replica's conflict log."""
-    return {
-        node: sorted({entry.loser.versions[0].value for entry in cluster.hosts[node].entries()})
-        for node in cluster.owners(NAME)
-    }
 
 
 def live(cluster: Cluster) -> set[bytes]:

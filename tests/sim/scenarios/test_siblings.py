@@ -7,7 +7,7 @@ from kvclient.errors import MultipleValues
 from kvclient.results import Record
 from kvnode.core.settings import Limits
 from tests.sim.checks.checker import OK, Read
-from tests.sim.scenarios.test_cluster import KEY, SIBLINGS, cluster_of
+from tests.sim.scenarios.clusters import KEY, SIBLINGS, cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 

@@ -8,8 +8,8 @@ from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import ReplicaWrite
 from kvnode.core.ring.membership import RemoveNode
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
-from tests.sim.scenarios.conditional_stage import is_exchange
-from tests.sim.scenarios.typed_stage import KEY, Stage, staging
+from tests.sim.scenarios.stage import is_exchange
+from tests.sim.scenarios.typed_stage import KEY, TypedStage, staging
 from tests.sim.world.redis_front import Connection
 
 MANY = 2 * SCANNED_MEMBERS + 40
@@ -21,7 +21,7 @@ PAIRS = " ".join(f"{n} {n}" for n in range(MANY))
 @pytest.fixture
 def stage():
     with staging():
-        yield Stage(nodes=4, cleanup_grace_ms=60_000)
+        yield TypedStage(nodes=4, cleanup_grace_ms=60_000)
 
 
 def call(stage, node, line):

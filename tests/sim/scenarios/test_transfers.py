@@ -10,8 +10,7 @@ from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.membership import AddNode, RemoveNode, ReplaceNode, SetNode
 from kvnode.core.ring.topology import Topology
 from tests.sim.checks.history import OK
-from tests.sim.scenarios.test_agreement import epochs
-from tests.sim.scenarios.test_liveness import S, cluster_of
+from tests.sim.scenarios.clusters import S, epochs, idle_cluster_of, is_still
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
@@ -22,10 +21,6 @@ def newest(cluster: Cluster) -> Topology:
     """Return the newest topology on any running node."""
     known = [host.identity.topology for host in cluster.hosts.values() if host.identity]
     return max(known, key=lambda each: each.epoch)
-
-
-def is_still(topology: Topology) -> bool:
-    return not (topology.transfers or topology.goals)
 
 
 def write(cluster: Cluster, keys: range, value: bytes = b"v") -> Client:
@@ -61,7 +56,7 @@ def assert_owners_hold(cluster: Cluster, topology: Topology) -> None:
 
 @pytest.mark.slow
 def test_a_drained_node_owns_nothing_and_no_operation_fails(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     client = write(cluster, range(60))
     outcomes = cluster.change(1, b"id", SetNode("n3", weight=0))
     topology = run_until_still(cluster, client)
@@ -74,7 +69,7 @@ def test_a_drained_node_owns_nothing_and_no_operation_fails(seed: int) -> None:
 
 @pytest.mark.slow
 def test_joining_node_receives_its_share_of_partitions(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     client = write(cluster, range(60))
     (joining,) = cluster.add_strangers(1)
     cluster.run(S)
@@ -88,7 +83,7 @@ def test_joining_node_receives_its_share_of_partitions(seed: int) -> None:
 
 
 def test_permanently_lost_node_is_replaced(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     client = write(cluster, range(60))
     cluster.hosts[2].kill()
     cluster.add_strangers(1)
@@ -102,7 +97,7 @@ def test_permanently_lost_node_is_replaced(seed: int) -> None:
 
 @pytest.mark.slow
 def test_removed_node_leaves_once_other_nodes_have_its_data(seed: int) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     client = write(cluster, range(60))
     cluster.change(1, b"id", RemoveNode("n5"))
     topology = run_until_still(cluster, client)
@@ -116,7 +111,7 @@ def test_removed_node_leaves_once_other_nodes_have_its_data(seed: int) -> None:
 def test_rebalancing_completes_after_a_node_is_killed_and_restarted_during_it(
     seed: int, victim: int
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     client = write(cluster, range(30))
     cluster.change(1, b"id", SetNode("n3", weight=0))
     cluster.run(S)

@@ -13,7 +13,7 @@ from kvnode.redis.typed import sweeps
 from tests.sim.checks.history import NOT_APPLIED
 from tests.sim.checks.story import Broken
 from tests.sim.run import run
-from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, Stage, staging
+from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, TypedStage, staging
 from tests.sim.workloads.generate import TYPED_SEEDS, generate
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
@@ -22,7 +22,7 @@ from tests.support.seeds import derive, run_seed
 @pytest.fixture
 def stage():
     with staging():
-        yield Stage()
+        yield TypedStage()
 
 
 @pytest.mark.slow
@@ -60,3 +60,12 @@ def test_checker_detects_a_sweep_that_hides_a_later_string(stage, monkeypatch):
     stage.run(CLEANUP_S)
     with pytest.raises(Broken, match="14-string-stays"):
         stage.call(1, f"GET {KEY}")
+
+
+def test_expire_succeeds_if_only_its_check_for_an_empty_key_fails():
+    with staging():
+        stage = TypedStage(nodes=5)
+        _, _, c, d, _ = stage.nodes
+        stage.separate((c, d))
+        stage.call(c, f"SADD {KEY} x")
+        assert stage.call(c, f"PEXPIRE {KEY} 1000000") == 1

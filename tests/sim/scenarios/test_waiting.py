@@ -13,7 +13,7 @@ import pytest
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.membership import AddNode, RemoveNode, SetNode
 from tests.sim.checks.history import OK, Read, Write
-from tests.sim.scenarios.test_liveness import MS, S, cluster_of
+from tests.sim.scenarios.clusters import MS, S, idle_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
@@ -37,7 +37,7 @@ FAULTS: dict[str, tuple[Act, Act]] = {
 def test_latency_stays_low_during_rebalancing_with_a_node_unreachable(
     seed: int, fault: str
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = idle_cluster_of(seed)
     cluster.supports_digests = True
     cluster.add_strangers(1)
     client, chance = Client(cluster, 0), cluster.chance("load")

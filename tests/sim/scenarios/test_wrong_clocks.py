@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.checks.checker import OK
-from tests.sim.scenarios.test_hints import KEY, cluster_of, held, places, settle
+from tests.sim.scenarios.clusters import KEY, deliver_hints, held, places, sloppy_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
@@ -35,7 +35,7 @@ def have_a_wrong_clock(cluster: Cluster, node: NodeNumber, *, is_cut: bool, us: 
 def test_clock_that_jumps_ahead_does_not_expire_values_on_other_nodes(
     seed: int, owner: int, is_cut: bool
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     owners, _ = places(cluster)
     assert Client(cluster, 1).put(KEY, b"v", at=owners[0], ttl_ms=DAY_MS).outcome == OK
     cluster.run(25 * S)
@@ -48,7 +48,7 @@ def test_clock_that_jumps_ahead_does_not_expire_values_on_other_nodes(
 @pytest.mark.slow
 @cut_or_not
 def test_a_clock_that_jumps_ahead_purges_no_conflict_log(seed: int, is_cut: bool) -> None:
-    cluster = cluster_of(seed, keyspace=Keyspace(name="default"))
+    cluster = sloppy_cluster_of(seed, keyspace=Keyspace(name="default"))
     (a, b, _), _ = places(cluster)
     one, other = Client(cluster, 1), Client(cluster, 2)
     nothing = one.get(KEY, at=a)
@@ -64,7 +64,7 @@ def test_a_clock_that_jumps_ahead_purges_no_conflict_log(seed: int, is_cut: bool
 def test_node_evaluates_expiry_correctly_after_its_clock_is_corrected(
     seed: int, is_cut: bool
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, b, _), _ = places(cluster)
     writer = Client(cluster, 1)
     assert writer.put(b"other", b"x", at=a).outcome == OK
@@ -83,7 +83,7 @@ def test_node_evaluates_expiry_correctly_after_its_clock_is_corrected(
 def test_short_ttl_does_not_expire_early_when_another_node_has_a_fast_clock(
     seed: int, ahead_ms: int
 ) -> None:
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, b, c), _ = places(cluster)
     client = Client(cluster, 1)
     assert client.put(KEY, b"v", at=b).outcome == OK
@@ -105,7 +105,7 @@ def test_put_after_a_delete_with_a_future_timestamp_is_not_lost(
     seed: int, clock_ms: int, lag_ms: int, timeout_s: int
 ) -> None:
     """One replica gets the put only by anti-entropy, and may remember the newer-looking delete."""
-    cluster = cluster_of(seed)
+    cluster = sloppy_cluster_of(seed)
     (a, b, c), _ = places(cluster)
     late = Client(cluster, 1, lag_ms=lag_ms)
     cluster.hosts[a].set_clock(clock_ms)
@@ -117,7 +117,7 @@ def test_put_after_a_delete_with_a_future_timestamp_is_not_lost(
     cluster.isolate(a)
     cluster.run(2 * S)
     assert late.put(KEY, b"new", at=b).outcome == OK
-    settle(cluster)
+    deliver_hints(cluster)
     cluster.run(60 * S)
     read = Client(cluster, 3).get(KEY, r=3)
     assert (read.outcome, read.value) == (OK, b"new")

@@ -1,15 +1,14 @@
-"""A simulated cluster on which a test scripts a history of Redis commands."""
+"""The stage for Redis commands on typed keys."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import product
 from typing import Any
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber, PeerMessage
+from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.requests import Request, Write
@@ -17,6 +16,7 @@ from kvproto.typed_keys import MemberKey
 from tests.sim.checks import healing
 from tests.sim.checks.history import OK
 from tests.sim.checks.typed_history import Command
+from tests.sim.scenarios.stage import Stage
 from tests.sim.workloads import knobs
 from tests.sim.workloads.typed_plans import SHORT_KNOBS, SHORT_LIMITS
 from tests.sim.workloads.typed_workloads import TypedWorkloads
@@ -28,13 +28,11 @@ KEY = "&key"
 NAME = storage_key("default", KEY.encode())
 CLEANUP_S = 12
 """Long enough for a key that was just deleted to be swept and reaped, if nothing prevents that."""
-_SECOND_US = 1_000_000
-Nodes = Sequence[NodeNumber]
 
 
 @contextmanager
 def staging() -> Iterator[None]:
-    """Set up the short times and the virtual system that a `Stage` needs. The scrub runs once."""
+    """Set up the short times and the virtual system for a `TypedStage`. The scrub runs once."""
     short = {name: value for name, value in SHORT_KNOBS.items() if name != "core PASS_US"}
     with knobs.tuned(short), virtual_system():
         yield
@@ -45,7 +43,7 @@ def is_member_write(request: Request) -> bool:
     return type(request) is Write and type(request.key) is MemberKey
 
 
-class Stage:
+class TypedStage(Stage):
     """A cluster with a sloppy keyspace. `nodes` begins with the three replicas of `KEY`.
 
     Commands are not isolated by default, so a history can overlap them as a lost latch would.
@@ -54,9 +52,8 @@ class Stage:
     def __init__(self, *, nodes: int = 3, isolates: bool = False, **limits: int) -> None:
         settings = Limits(**SHORT_LIMITS | {"settle_after_ms": 1_000} | limits)
         keyspace = Keyspace(name="default", sloppy=True, isolate_commands=isolates)
-        self.world = Cluster(1, nodes=nodes, keyspace=keyspace, limits=settings)
+        super().__init__(Cluster(1, nodes=nodes, keyspace=keyspace, limits=settings), NAME)
         self.world.serve_redis()
-        self.nodes = tuple(dict.fromkeys((*self.world.owners(NAME), *self.world.hosts)))
         self.workloads = TypedWorkloads(self.world)
         self.run(0.3)
 
@@ -97,51 +94,6 @@ class Stage:
 
         driver._enqueue = hold
         return held
-
-    def hold(self, select: Callable[[PeerMessage], bool], sources: Nodes, targets: Nodes) -> None:
-        """Drop the selected messages between these nodes."""
-        for pair in product(sources, targets):
-            if pair[0] != pair[1]:
-                self.world.network.links[pair].holds = select
-
-    def separate(self, some: Nodes) -> None:
-        """Cut some nodes off from all others, and wait until they have noticed."""
-        for pair in product(some, [node for node in self.nodes if node not in some]):
-            self.world.cut(*pair)
-        self.run(1.5)
-
-    def heal(
-        self, *, keeps: tuple[Callable[[PeerMessage], bool], Nodes, Nodes] | None = None
-    ) -> None:
-        """End all network faults, and then `hold` the messages that `keeps` names.
-
-        The links reconnect, so no node waits for a dropped request.
-        """
-        for pair, link in self.world.network.links.items():
-            if link.holds:
-                link.holds = None
-                self.world.cut(*pair)
-        if keeps is not None:
-            self.hold(*keeps)
-        self.world.heal()
-        self.run(0.5)
-
-    def restart(self, *nodes: NodeNumber) -> None:
-        """Kill the processes of some nodes, and start them again."""
-        for node in nodes:
-            self.world.hosts[node].end("killed")
-        for node in nodes:
-            self.world.hosts[node].start()
-        self.run(0.5)
-
-    def run(self, seconds: float) -> None:
-        """Let time pass."""
-        self.world.run(int(seconds * _SECOND_US))
-
-    def until(self, condition: Callable[[], object]) -> None:
-        """Run until a condition holds, which the history relies on."""
-        is_reached = self.world.run(60 * _SECOND_US, until=lambda: bool(condition()))
-        assert is_reached, "the history went otherwise"
 
     def records(self, node: NodeNumber) -> dict[StorageKey, bytes]:
         """Return the header and the members of `KEY` that a node stores."""

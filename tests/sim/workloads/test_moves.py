@@ -10,7 +10,7 @@ from kvnode.core.ring.topology import MemberState
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.history import OK
 from tests.sim.checks.invariants import misplaced
-from tests.sim.scenarios.test_cluster import cluster_of
+from tests.sim.scenarios.clusters import cluster_of
 from tests.sim.workloads.moves import Operator
 from tests.sim.world.atlas import Atlas
 from tests.sim.world.client import Client

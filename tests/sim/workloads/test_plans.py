@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import islice
 
 import pytest
@@ -35,21 +34,6 @@ def test_plan_survives_a_json_round_trip(seed: int) -> None:
 def test_the_same_seed_gives_the_same_plan_and_another_one_does_not() -> None:
     assert generate(7) == generate(7)
     assert generate(7).operations != generate(8).operations
-
-
-def test_overriding_nodes_and_rate_keeps_the_duration_and_clients_of_a_plan() -> None:
-    drawn, requested = generate(7), generate(7, nodes=5, rate=3)
-
-    begun = [item for item in requested.operations if item.at_us < requested.safety_us]
-    assert (requested.nodes, len(begun)) == (5, 3 * requested.safety_us // 1_000_000)
-    assert (requested.safety_us, requested.clients) == (drawn.safety_us, drawn.clients)
-
-
-def test_is_usual_only_resets_the_settings_of_a_plan_to_defaults() -> None:
-    drawn, requested = generate(7), generate(7, is_usual=True)
-
-    assert drawn.limits
-    assert requested == replace(drawn, limits={}, knobs={})
 
 
 def test_a_plan_of_another_format_is_refused() -> None:

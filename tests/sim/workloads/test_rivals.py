@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.planted import planted
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.run import Running, run
 from tests.sim.workloads.generate import generate
 

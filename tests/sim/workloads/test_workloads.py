@@ -6,11 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.quorum.replication import Replication
-from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.ring.topology import Keyspace, Resolve
 from tests.sim.checks.history import OK, Read, Write
 from tests.sim.checks.story import Broken
+from tests.sim.scenarios.clusters import sizes_of_bundles
 from tests.sim.workloads.operations import KINDS, Workloads
 from tests.sim.workloads.plan import Operation
 from tests.sim.world.client import Client
@@ -25,19 +24,6 @@ def workloads_of(seed: int) -> tuple[Cluster, Workloads]:
     clients = [Client(cluster, number) for number in range(2)]
     cluster.run(100_000)
     return cluster, Workloads(cluster, clients)
-
-
-def sizes_of_bundles(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return a list that collects the size of every write batch sent from now on."""
-    sizes: list[int] = []
-    start = Replication.start
-
-    def noted(self: Replication, op: WriteOp) -> None:
-        sizes.append(len(op.writes))
-        start(self, op)
-
-    monkeypatch.setattr(Replication, "start", noted)
-    return sizes
 
 
 def item(name: str, kind: str, client: int = 0) -> Operation:

@@ -10,8 +10,8 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import Keyspace
-from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.planted import planted
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.checks.history import OK
 from tests.sim.checks.story import Broken
 from tests.sim.workloads import mishaps

@@ -14,11 +14,11 @@ from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
-from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.planted import planted
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.checks.checker import OK
 from tests.sim.checks.story import Broken
-from tests.sim.scenarios.test_cluster import KEY, NAME, cluster_of, holds
+from tests.sim.scenarios.clusters import KEY, NAME, cluster_of, holds
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.transport import Dialler, Transport

@@ -1,31 +1,22 @@
-"""Mutants of changing a keyspace's n, r or w, each with a short scenario that detects it.
+"""Histories that find the mutants of changing a keyspace's n, r or w.
 
-Each scenario passes on the unmodified store and fails with its mutant.
+Random plans would need thousands of seeds.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable
+from functools import partial
 
-import pytest
-
-from kvnode.core import node as core
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import Event, PeerRequests
 from kvnode.core.paxos.proposal import ProposalResult
-from kvnode.core.quorum.operations import Operations
-from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.ring.changes import AlterKeyspace
-from kvnode.core.ring.keyspaces import replication_change
-from kvnode.core.ring.member_status import ClusterView
-from kvnode.core.ring.topology import Keyspace, Topology, TransferStage
-from tests.sim.bugs.planted import Mutant, Place, planted
+from kvnode.core.ring.topology import Keyspace, TransferStage
+from tests.sim.bugs.planted import Mutant, history, planted
 from tests.sim.checks.healing import wait_until
 from tests.sim.checks.history import OK
 from tests.sim.checks.invariants import misplaced
-from tests.sim.checks.story import Broken
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
@@ -36,46 +27,13 @@ NAME = encode_key("default", KEY)
 TWO = Keyspace(name="two", n=2, r=2, w=2, sloppy=False)
 
 
-# ---- bugs ----------------------------------------------------------------------------------------
+def _play(script: Callable[[Cluster], None], seed: int) -> None:
+    cluster = Cluster(seed, keyspaces=(Keyspace(name="default", sloppy=False), TWO))
+    cluster.run(S)
+    script(cluster)
 
 
-def what_others_saw_is_believed() -> Sequence[Place]:
-    """Who gets to own one more keyspace takes what it never held of it for superseded."""
-    return [(UnprovenPartitions, "gains", lambda self, topology: ())]
-
-
-def who_stays_is_not_compared() -> Sequence[Place]:
-    """Reads ask fewer owners at once, and each may lack what the others have acknowledged."""
-    return [(replication_change, "_existing_owners_must_catch_up", lambda old, new: False)]
-
-
-def hand_over_waits_for_nobody() -> Sequence[Place]:
-    """The old numbers are forgotten although most owners may not have heard of the new ones."""
-    return [(replication_change, "late", lambda topology, keyspace, view: ())]
-
-
-def copies_go_while_who_stays_is_in_doubt() -> Sequence[Place]:
-    """The copies that go may be the last: an owner that stays has just lost its disk."""
-    unready = replication_change.unready
-
-    def broken(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Counter[int]:
-        is_filling = keyspace.stage is TransferStage.FILLING
-        return unready(topology, keyspace, view) if is_filling else Counter()
-
-    return [(replication_change, "unready", broken)]
-
-
-def writes_go_by_one_set_of_numbers() -> Sequence[Place]:
-    """While a keyspace fills, a write is acknowledged by the old numbers alone."""
-    return [(Operations, "_joint_quorum", lambda self, partition, keyspace, w: ())]
-
-
-def what_waited_is_stored() -> Sequence[Place]:
-    """A write that waits at a node is taken after the copy that it is for has gone."""
-    return [(core, "reject_misrouted", lambda replica, event, out: event)]
-
-
-# ---- plans ---------------------------------------------------------------------------------------
+finds = partial(history, _play)
 
 
 def alter(cluster: Cluster, name: str = "default", **numbers: int) -> None:
@@ -97,6 +55,7 @@ def fill(cluster: Cluster, value: bytes = b"v", name: str = "default") -> None:
         assert Client(cluster, 0).put(key, value, keyspace=name).outcome == OK
 
 
+@finds("a new replica of a keyspace keeps its node clock")
 def all_owners_get_one_more_keyspace(cluster: Cluster) -> None:
     fill(cluster, name=TWO.name)
     name = encode_key(TWO.name, KEY)
@@ -123,6 +82,7 @@ def all_owners_get_one_more_keyspace(cluster: Cluster) -> None:
         assert Client(cluster, 1).get(key, keyspace=TWO.name, r=3).value == b"v"
 
 
+@finds("remaining replicas do not catch up")
 def an_owner_was_away_and_reads_ask_one(cluster: Cluster) -> None:
     away = cluster.owners(NAME)[0]
     fill(cluster)
@@ -142,6 +102,7 @@ def an_owner_was_away_and_reads_ask_one(cluster: Cluster) -> None:
         Client(cluster, 1).get(key, at=away)
 
 
+@finds("old quorum sizes dropped without waiting")
 def most_owners_have_not_heard_of_it(cluster: Cluster) -> None:
     fill(cluster)
     behind = [node for node in cluster.owners(NAME) if node != 1][:2]  # node 1 drives the change
@@ -163,6 +124,7 @@ def most_owners_have_not_heard_of_it(cluster: Cluster) -> None:
     Client(cluster, 2).get(KEY, at=behind[0])
 
 
+@finds("writes use only the old quorum sizes")
 def who_does_not_acknowledge_is_read(cluster: Cluster) -> None:
     """While n rises to five, write with all but two replicas cut off."""
     fill(cluster)
@@ -175,6 +137,7 @@ def who_does_not_acknowledge_is_read(cluster: Cluster) -> None:
         Client(cluster, 1).put(key, b"new", at=cluster.owners(NAME)[0])
 
 
+@finds("replicas dropped while the rest are unproven")
 def who_stays_loses_its_disk(cluster: Cluster) -> None:
     fill(cluster, name=TWO.name)
     name = encode_key(TWO.name, KEY)
@@ -194,6 +157,7 @@ def who_stays_loses_its_disk(cluster: Cluster) -> None:
         cluster.fail(name, f"{found.value!r} is left", name="1-nothing-vanishes")
 
 
+@finds("a misrouted write stored")
 def a_write_waits_while_its_copy_goes(cluster: Cluster) -> None:
     fill(cluster, name=TWO.name)
     name = encode_key(TWO.name, KEY)
@@ -221,37 +185,3 @@ def a_write_waits_while_its_copy_goes(cluster: Cluster) -> None:
     cluster.run(S)
     wait_until(cluster, lambda: misplaced(cluster), "10-only-owners-hold")
     assert written.outcome == OK
-
-
-class Case(NamedTuple):
-    """A mutant and the scenario that detects it."""
-
-    bug: Callable[[], Sequence[Place]]
-    plan: Callable[[Cluster], None]
-    breaks: str
-
-
-CASES = (
-    Case(what_others_saw_is_believed, all_owners_get_one_more_keyspace, "1-nothing-vanishes"),
-    Case(who_stays_is_not_compared, an_owner_was_away_and_reads_ask_one, "5-read-is-current"),
-    Case(hand_over_waits_for_nobody, most_owners_have_not_heard_of_it, "5-read-is-current"),
-    Case(copies_go_while_who_stays_is_in_doubt, who_stays_loses_its_disk, "5-read-is-current"),
-    Case(writes_go_by_one_set_of_numbers, who_does_not_acknowledge_is_read, "1-a-slot-counts-once"),
-    Case(what_waited_is_stored, a_write_waits_while_its_copy_goes, "10-only-owners-hold"),
-)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.bug.__name__)
-def test_replication_change_mutant_is_detected_by_its_scenario(case: Case, seed: int) -> None:
-    case.plan(linked(seed))
-    bug = Mutant(case.bug.__name__, case.bug.__doc__ or "", case.bug)
-    with planted(bug), pytest.raises(Broken) as found:
-        case.plan(linked(seed))
-    assert found.value.invariant == case.breaks, str(found.value)
-
-
-def linked(seed: int) -> Cluster:
-    cluster = Cluster(seed, keyspaces=(Keyspace(name="default", sloppy=False), TWO))
-    cluster.run(S)
-    return cluster

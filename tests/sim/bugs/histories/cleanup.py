@@ -8,169 +8,28 @@ the cleanup job.
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import count, product
+from functools import partial
 
-import pytest
-
-from kvnode.core.messages import Instant, ReplicaRead, ReplicaWrite, WriteKind
-from kvnode.core.ring.topology import Keyspace
-from kvnode.core.settings import Limits
 from kvnode.core.versions.record import encode
-from tests.sim.bugs.cleanup import CLEANUP_MUTANTS
-from tests.sim.bugs.planted import planted
-from tests.sim.checks import healing
+from tests.sim.bugs.planted import history
 from tests.sim.checks.excuses import Excuse
-from tests.sim.checks.history import OK
-from tests.sim.checks.story import Broken
-from tests.sim.scenarios.conditional_stage import is_exchange
-from tests.sim.workloads import knobs
-from tests.sim.workloads.cleanup_plans import SHORT_KNOBS, SHORT_LIMITS, TIMEOUT_MS
-from tests.sim.workloads.cleanup_workloads import CleanupWorkloads
-from tests.sim.workloads.plan import Operation
-from tests.sim.world.client import Client
-from tests.sim.world.cluster import Cluster
-from tests.sim.world.keys import storage_key
-
-SECOND_US = 1_000_000
-CLEANUP_S = 14
-"""Long enough for a counter that was just deleted to be reaped, if nothing prevents that."""
-KEY = "#key"
-NAME = storage_key("default", KEY.encode())
-ITEM = Operation(id="o", at_us=0, client=0, kind="", keyspace="default", key=KEY)
-STRICT, SLOPPY = Keyspace(name="default", sloppy=False), Keyspace(name="default", sloppy=True)
-HISTORIES = {}
-"""The history that finds each mutant, by the mutant's name."""
+from tests.sim.scenarios.counter_stage import CLEANUP_S, NAME, SLOPPY, STRICT, CounterStage, staging
+from tests.sim.scenarios.stage import is_exchange, is_handoff, is_read, is_request, is_write
 
 
-@pytest.fixture(autouse=True)
-def _short_times(monkeypatch):
-    monkeypatch.setattr(healing, "_WAIT_US", 30 * SECOND_US)
-    with knobs.tuned(SHORT_KNOBS | {"core COUNTER_WRITERS_KEPT": 1}):
-        yield
+def _play(script, _seed):
+    with staging():
+        stage = script()
+        stage.check()
+    assert stage.world.watch.excuses.used.keys() <= {Excuse.SLOPPY_STALE_READ}
 
 
-def finds(*mutants):
-    """Register a history as the one that finds these mutants."""
-
-    def register(history):
-        HISTORIES.update(dict.fromkeys(mutants, history))
-        return history
-
-    return register
-
-
-def is_write(message):
-    return type(message) is ReplicaWrite
-
-
-def is_read(message):
-    return type(message) is ReplicaRead
-
-
-def is_request(message):
-    return is_write(message) or is_read(message)
-
-
-def is_handoff(message):
-    return is_write(message) and message.kind is WriteKind.HANDOFF
-
-
-class Stage:
-    """A cluster with one counter. `nodes` begins with the counter's replicas."""
-
-    def __init__(self, *, nodes=3, keyspace=STRICT, **limits):
-        limits = Limits(**SHORT_LIMITS | limits)
-        self.world = Cluster(1, nodes=nodes, keyspace=keyspace, limits=limits)
-        self.nodes = tuple(dict.fromkeys((*self.world.owners(NAME), *self.world.hosts)))
-        self._numbers = count(1)
-        self.workloads = CleanupWorkloads(self.world, [self.client(*self.nodes)])
-        self.run(0.1)
-
-    def client(self, *nodes, lag_ms=0):
-        """Return a new client that reaches only these nodes."""
-        client = Client(self.world, next(self._numbers), lag_ms=lag_ms)
-        for node in self.world.hosts.keys() - {*nodes}:
-            client.cut(node)
-            client.streams[node].end("unreachable")
-        return client
-
-    def call(self, client, kind, *, timeout_ms=TIMEOUT_MS, ttl_ms=0):
-        """Make a call, and wait until it has succeeded."""
-        item = replace(ITEM, kind=kind, timeout_ms=timeout_ms, ttl_ms=ttl_ms)
-        call = self.workloads.begin(item, client)
-        self.until(lambda: call.outcome is not None)
-        assert call.outcome == OK, "the history went otherwise"
-        self.run(0.05)
-
-    def hold(self, select, sources, targets):
-        """Drop the selected messages between these nodes."""
-        for pair in product(sources, targets):
-            if pair[0] != pair[1]:
-                self.world.network.links[pair].holds = select
-
-    def release(self, sources, targets):
-        """Stop dropping messages, and reconnect so that no node waits for a dropped request."""
-        for pair in product(sources, targets):
-            if pair[0] != pair[1] and (link := self.world.network.links[pair]).holds:
-                link.holds = None
-                self.world.cut(*pair)
-                self.world.reconnect(*pair)
-
-    def repair(self, source, target, state):
-        """Deliver a state of the counter to a node, as a repair does."""
-        deadline = Instant(self.world.now_us + SECOND_US)
-        record = encode(NAME, state)
-        self.world.inject(
-            source, target, ReplicaWrite(0, NAME, record, deadline, WriteKind.REPAIR, 0)
-        )
-
-    def detach(self, some, others):
-        """Keep two groups of nodes from reading and writing each other's records."""
-        self.hold(is_request, some, others)
-        self.hold(is_request, others, some)
-
-    def separate(self, some, others):
-        """Cut the links between two groups of nodes, and wait until they have noticed."""
-        for pair in product(some, others):
-            self.world.cut(*pair)
-        self.run(1.5)
-
-    def run(self, seconds):
-        self.world.run(int(seconds * SECOND_US))
-
-    def until(self, condition):
-        """Run until a condition holds, which the history relies on."""
-        assert self.world.run(40 * SECOND_US, until=condition), "the history went otherwise"
-
-    def record(self, node):
-        return self.world.watch.cleanup.record(node, NAME)
-
-    def until_closed(self, node):
-        """Run until a node holds the counter's tombstone."""
-        self.until(lambda: all(one.is_tombstone for one in self.record(node).versions))
-
-    def until_reaped(self, *nodes):
-        """Run until these nodes, or all, hold nothing of the counter, as they must."""
-
-        def describe():
-            left = [node for node in nodes or self.nodes if self.record(node).versions]
-            return f"nodes {left} hold the counter" if left else ""
-
-        healing.wait_until(self.world, describe, "13-nothing-remains")
-
-    def heal(self):
-        self.release(self.nodes, self.nodes)
-        self.world.heal()
-
-    def check(self):
-        """Heal the cluster, and check the counter as at the end of a random plan."""
-        self.heal()
-        self.workloads.check_healed(healing.end_well(self.world, ()))
+finds = partial(history, _play)
 
 
 @finds("ended", "never due")
 def paused_writer_resumes_after_reaping():
-    stage = Stage()
+    stage = CounterStage()
     a, b, _ = stage.nodes
     writer = stage.client(a)
     stage.call(writer, "count")
@@ -186,7 +45,7 @@ def paused_writer_resumes_after_reaping():
 
 @finds("unclosed")
 def writer_continues_long_after_a_delete():
-    stage = Stage()
+    stage = CounterStage()
     a, b, _ = stage.nodes
     writer = stage.client(a)
     stage.call(writer, "count", timeout_ms=4_000)  # The timeout lengthens the life of its id.
@@ -198,7 +57,7 @@ def writer_continues_long_after_a_delete():
 
 @finds("grace")
 def writer_uses_a_replica_whose_clock_is_behind():
-    stage = Stage(max_skew_ms=5_000, exchange_interval_ms=500)
+    stage = CounterStage(max_skew_ms=5_000, exchange_interval_ms=500)
     a, b, c = stage.nodes
     stage.world.hosts[c].set_clock(-4_500)
     stage.run(5)
@@ -214,7 +73,7 @@ def writer_uses_a_replica_whose_clock_is_behind():
 
 @finds("writers", "never folded")
 def writer_continues_where_a_fold_has_not_arrived():
-    stage = Stage()
+    stage = CounterStage()
     a, b, c = stage.nodes
     stage.call(stage.client(c), "count")
     stage.run(5)
@@ -229,7 +88,7 @@ def writer_continues_where_a_fold_has_not_arrived():
 
 @finds("hints")
 def increment_waits_in_hints():
-    stage = Stage(nodes=5, keyspace=SLOPPY)
+    stage = CounterStage(nodes=5, keyspace=SLOPPY)
     a, b, c, d, e = stage.nodes
     writer = stage.client(*stage.nodes)
     stage.call(writer, "count", timeout_ms=4_000)
@@ -246,7 +105,7 @@ def increment_waits_in_hints():
 
 @finds("replicas")
 def increment_misses_two_of_five_replicas():
-    stage = Stage(nodes=5, keyspace=replace(STRICT, n=5, r=3, w=3))
+    stage = CounterStage(nodes=5, keyspace=replace(STRICT, n=5, r=3, w=3))
     a, b, *others = stage.nodes
     writer = stage.client(others[0])
     stage.call(writer, "count")
@@ -258,7 +117,7 @@ def increment_misses_two_of_five_replicas():
 
 @finds("early expiry")
 def writers_end_before_the_expiry():
-    stage = Stage()
+    stage = CounterStage()
     client = stage.client(stage.nodes[0])
     stage.call(client, "count", ttl_ms=10_000)
     stage.call(stage.client(stage.nodes[1]), "count")
@@ -270,7 +129,7 @@ def writers_end_before_the_expiry():
 
 @finds("open window")
 def counter_starts_again_where_it_was_reaped():
-    stage = Stage()
+    stage = CounterStage()
     a, b, c = stage.nodes
     stage.call(stage.client(a), "count", ttl_ms=500)
     stage.until_closed(c)
@@ -284,7 +143,7 @@ def counter_starts_again_where_it_was_reaped():
 
 @finds("folded sum")
 def delete_is_concurrent_with_a_fold():
-    stage = Stage()
+    stage = CounterStage()
     a, b, c = stage.nodes
     stage.call(stage.client(a), "count")
     before = stage.record(a)
@@ -299,7 +158,7 @@ def delete_is_concurrent_with_a_fold():
 
 @finds("later touch")
 def touch_is_concurrent_with_closing():
-    stage = Stage()
+    stage = CounterStage()
     a, b, c = stage.nodes
     client = stage.client(c)
     stage.call(client, "count")
@@ -316,7 +175,7 @@ def touch_is_concurrent_with_closing():
 
 @finds("reaping hints")
 def hint_carries_a_state_from_before_the_delete():
-    stage = Stage(nodes=5, keyspace=SLOPPY)
+    stage = CounterStage(nodes=5, keyspace=SLOPPY)
     a, b, c, d, e = stage.nodes
     stage.call(stage.client(a), "count")
     stage.hold(is_write, (a, b), (c,))
@@ -329,8 +188,8 @@ def hint_carries_a_state_from_before_the_delete():
     stage.hold(is_request, (a, b), (c,))
     stage.hold(is_request, (c, d, e), (a, b))
     # Node c receives the tombstone, but a and b learn nothing of its increment.
-    stage.repair(a, c, deleted)
-    stage.repair(a, c, stage.record(a))
+    stage.repair(a, c, encode(NAME, deleted))
+    stage.repair(a, c, encode(NAME, stage.record(a)))
     stage.world.heal()
     stage.run(CLEANUP_S)
     stage.release((d, e), (a, b))
@@ -341,7 +200,7 @@ def hint_carries_a_state_from_before_the_delete():
 
 @finds("old copy")
 def replica_starts_from_a_copy_made_before_the_delete(*, is_used_again=False):
-    stage = Stage()
+    stage = CounterStage()
     a, _, c = stage.nodes
     host = stage.world.hosts[c]
     stage.call(stage.client(a), "count")
@@ -359,8 +218,9 @@ def replica_starts_from_a_copy_made_before_the_delete(*, is_used_again=False):
     return stage
 
 
+@finds()
 def put_replaces_a_tombstone_that_one_replica_has_missed():
-    stage = Stage()
+    stage = CounterStage()
     a, b, c = stage.nodes
     client = stage.client(a)
     stage.call(client, "count")
@@ -370,39 +230,3 @@ def put_replaces_a_tombstone_that_one_replica_has_missed():
     stage.until_closed(b)
     stage.call(client, "count_reset")
     return stage
-
-
-# ---- the tests -----------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "history",
-    [*dict.fromkeys(HISTORIES.values()), put_replaces_a_tombstone_that_one_replica_has_missed],
-)
-def test_scripted_history_breaks_no_invariant(history):
-    stage = history()
-    stage.check()
-    assert stage.world.watch.excuses.used.keys() <= {Excuse.SLOPPY_STALE_READ}
-
-
-@pytest.mark.slow
-def test_old_copy_brings_increments_back_if_the_key_was_used_again():
-    stage = replica_starts_from_a_copy_made_before_the_delete(is_used_again=True)
-    stage.check()
-    assert stage.world.watch.excuses.used[Excuse.COUNTER_ROLLBACK]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CLEANUP_MUTANTS)
-def test_scripted_history_finds_the_mutant(name):
-    mutant = CLEANUP_MUTANTS[name]
-    with planted(mutant), pytest.raises(Broken) as broken:
-        HISTORIES[name]().check()
-    assert broken.value.invariant == mutant.breaks
-
-
-@pytest.mark.parametrize("name", CLEANUP_MUTANTS)
-def test_mutant_fits_the_code(name):
-    with planted(CLEANUP_MUTANTS[name]):
-        pass

@@ -8,47 +8,39 @@ is the proposer, and b becomes a second one when it cannot reach a.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
-import pytest
-
-from kvnode.core.messages import Instant, ReplicaWrite, WriteKind
+from kvnode.core.messages import Instant
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.topology import Durability, Keyspace
 from kvproto.conditional import Action, Condition, ConditionalRequest
-from tests.sim.bugs.conditional import CONDITIONAL_MUTANTS
-from tests.sim.bugs.planted import planted
+from tests.sim.bugs.planted import history
 from tests.sim.checks.history import OK, UNCERTAIN
 from tests.sim.checks.linearizability import REJECTED
-from tests.sim.checks.story import Broken
 from tests.sim.scenarios.conditional_stage import (
     KEY,
-    NAME,
     NEIGHBOUR,
-    SECOND_US,
     STRICT,
-    Stage,
+    ConditionalStage,
     is_accept,
-    is_exchange,
     is_forward,
     is_prepare,
     is_repair,
     is_topology_vote,
 )
+from tests.sim.scenarios.stage import SECOND_US, is_exchange
 from tests.sim.workloads import knobs
 from tests.sim.workloads.conditional_workloads import READ
 from tests.sim.world.conditional_calls import start_call
 
 DELETE = ConditionalRequest(Action.DELETE, Condition.PRESENT)
-HISTORIES = {}
-"""The history that finds each mutant, by the mutant's name."""
 
 
-def finds(*names):
-    def register(history):
-        HISTORIES.update(dict.fromkeys(names, history))
-        return history
+def _play(script, _seed):
+    script().check()
 
-    return register
+
+finds = partial(history, _play)
 
 
 def create(value, **fields):
@@ -64,14 +56,14 @@ def overwrite(value, **fields):
 
 @finds("periodic", "votes")
 def write_in_a_periodic_keyspace():
-    stage = Stage(keyspace=replace(STRICT, durability=Durability.PERIODIC))
+    stage = ConditionalStage(keyspace=replace(STRICT, durability=Durability.PERIODIC))
     assert stage.call(stage.nodes[0], create(b"x")).outcome == OK
     return stage
 
 
 @finds("stamps")
 def clock_goes_back_between_two_writes():
-    stage = Stage()
+    stage = ConditionalStage()
     a = stage.nodes[0]
     stage.world.hosts[a].set_clock(500)
     assert stage.call(a, create(b"x")).outcome == OK
@@ -82,7 +74,7 @@ def clock_goes_back_between_two_writes():
 
 @finds("expiry")
 def clock_goes_back_after_a_value_has_expired():
-    stage = Stage()
+    stage = ConditionalStage()
     a = stage.nodes[0]
     assert stage.call(a, create(b"x", ttl_ms=500)).outcome == OK
     stage.world.hosts[a].set_clock(600)
@@ -97,7 +89,7 @@ def clock_goes_back_after_a_value_has_expired():
 
 def with_two_proposers():
     """Return a stage on which a has written the key, and then lost its link to b."""
-    stage = Stage()
+    stage = ConditionalStage()
     a, b, _ = stage.nodes
     assert stage.call(a, create(b"x", is_exclusive=True)).outcome == OK
     stage.separate((a,), (b,))
@@ -107,7 +99,7 @@ def with_two_proposers():
 def propose_under_a_stale_ballot(stage):
     """Let a store a proposal that fails, and has a later timestamp than the chosen version."""
     a = stage.nodes[0]
-    stage.hold(is_prepare, a)
+    stage.hold(is_prepare, (a,))
     assert stage.call(a, overwrite(b"failed", is_exclusive=True)).outcome == UNCERTAIN
     stage.allow(is_prepare)
 
@@ -143,7 +135,7 @@ def new_proposer_reads_twice():
 def proposer_reads_its_unchosen_proposal():
     stage = with_two_proposers()
     a, b, _ = stage.nodes
-    stage.hold(is_accept, a)
+    stage.hold(is_accept, (a,))
     stage.call(a, overwrite(b"y"))
     stage.call(a, READ)
     assert stage.call(b, READ).result.value == b"x"
@@ -157,7 +149,7 @@ def failed_proposal_meets_the_chosen_one_by_repair():
     assert stage.call(b, overwrite(b"y")).outcome == OK
     propose_under_a_stale_ballot(stage)
     stage.allow(is_repair)
-    stage.heal()
+    stage.reconnect()
     stage.until(lambda: stage.stored(a) == stage.stored(b) == stage.stored(c))
     assert stage.call(a, READ).result.value == b"y"
     return stage
@@ -165,7 +157,7 @@ def failed_proposal_meets_the_chosen_one_by_repair():
 
 @finds("owners")
 def one_replica_is_left_with_a_fallback_node():
-    stage = Stage(nodes=5, keyspace=Keyspace(name="default", sloppy=True))
+    stage = ConditionalStage(nodes=5, keyspace=Keyspace(name="default", sloppy=True))
     a, b, c, d, e = stage.nodes
     stage.separate((a, d), (b, c, e))
     stage.call(a, create(b"x"))
@@ -178,7 +170,7 @@ def one_replica_is_left_with_a_fallback_node():
 
 @finds("receipts")
 def response_is_lost():
-    stage = Stage()
+    stage = ConditionalStage()
     assert stage.call(stage.nodes[0], create(b"x")).outcome == OK
     retry = stage.lose_response(overwrite(b"y"))
     assert retry().outcome == OK
@@ -188,7 +180,7 @@ def response_is_lost():
 @finds("horizon", "first, forgotten")
 def retry_arrives_after_its_receipt_was_dropped():
     with knobs.tuned({"core RECEIPTS_MAX": 1}):
-        stage = Stage()
+        stage = ConditionalStage()
         retry = stage.lose_response(create(b"x"))
         assert stage.call(stage.nodes[0], DELETE).outcome == OK
         assert retry().outcome == UNCERTAIN
@@ -197,7 +189,7 @@ def retry_arrives_after_its_receipt_was_dropped():
 
 @finds("reaped")
 def retry_arrives_after_the_key_was_reaped():
-    stage = Stage()
+    stage = ConditionalStage()
     stage.allow(is_repair)
     retry = stage.lose_response(create(b"x"))
     assert stage.call(stage.nodes[0], DELETE).outcome == OK
@@ -208,10 +200,10 @@ def retry_arrives_after_the_key_was_reaped():
 
 def delay_a_first_attempt(disturb):
     """Hold back a first attempt that c forwards, until the call has been reported as failed."""
-    stage = Stage()
+    stage = ConditionalStage()
     a, b, c = stage.nodes
     assert stage.call(a, create(b"x")).outcome == OK
-    stage.hold(is_forward, c, a)
+    stage.hold(is_forward, (c,), (a,))
     client = stage.client(b, c)
     call = start_call(client, KEY, create(b"late"), at=c)
     stage.world.run(SECOND_US // 100)
@@ -242,7 +234,7 @@ def wiped_replica_is_asked_before_it_has_caught_up():
     a, b, c = stage.nodes
     assert stage.call(b, overwrite(b"y")).outcome == OK
     stage.hold(is_exchange)  # Otherwise anti-entropy may copy the key to c before the read.
-    stage.heal()
+    stage.reconnect()
     stage.wipe(c)
     stage.until(lambda: stage.is_named(c))
     stage.separate((a,), (b,))
@@ -254,11 +246,11 @@ def wipe_a_promise():
     """Delay a's ACCEPT until c has promised a higher ballot to b, and has then lost its disk."""
     stage = with_two_proposers()
     a, b, c = stage.nodes
-    stage.hold(is_accept, a)
+    stage.hold(is_accept, (a,))
     assert stage.call(a, overwrite(b"late")).outcome == UNCERTAIN
     assert stage.call(b, overwrite(b"y")).outcome == OK
     stage.hold(is_topology_vote)
-    stage.heal()
+    stage.reconnect()
     stage.wipe(c)
     stage.world.run(SECOND_US)
     return stage
@@ -291,10 +283,10 @@ def late_accept_reaches_a_wiped_replica_that_has_been_named():
 
 @finds("fenced")
 def proposal_is_chosen_with_the_acceptance_of_a_wiped_replica():
-    stage = Stage(nodes=5, keyspace=replace(STRICT, n=5, r=3, w=3))
+    stage = ConditionalStage(nodes=5, keyspace=replace(STRICT, n=5, r=3, w=3))
     a, b, c, d, e = stage.nodes
     for node in (b, d, e):
-        stage.hold(is_accept, a, node)
+        stage.hold(is_accept, (a,), (node,))
     assert stage.call(a, create(b"x")).outcome == UNCERTAIN
     stage.separate((a,), (b, c, d, e))
     stage.hold(is_topology_vote)
@@ -324,16 +316,15 @@ def lose_the_only_trace_of_a_failed_proposal():
 def deliver_late_repair(stage, record):
     """Deliver a repair that a had sent before it lost its disk, and read the key."""
     a, *others = stage.nodes
-    deadline_us = Instant(stage.world.now_us + SECOND_US)
     for node in others:
-        stage.world.inject(a, node, ReplicaWrite(0, NAME, record, deadline_us, WriteKind.REPAIR, 0))
+        stage.repair(a, node, record)
     assert stage.call(others[0], READ).result.value is None
 
 
 @finds("closed")
 def failed_proposal_arrives_after_the_key_was_reaped():
     stage, failed = lose_the_only_trace_of_a_failed_proposal()
-    stage.heal()
+    stage.reconnect()
     stage.until(stage.is_reaped)
     deliver_late_repair(stage, failed)
     return stage
@@ -343,7 +334,7 @@ def failed_proposal_arrives_after_the_key_was_reaped():
 def failed_proposal_arrives_while_its_ballot_cannot_be_closed():
     stage, failed = lose_the_only_trace_of_a_failed_proposal()
     stage.hold(is_topology_vote)
-    stage.heal()
+    stage.reconnect()
     stage.world.run(15 * SECOND_US, until=stage.is_reaped)
     deliver_late_repair(stage, failed)
     return stage
@@ -354,14 +345,14 @@ def failed_proposal_arrives_while_its_ballot_cannot_be_closed():
 
 @finds("rows", "still")
 def write_reaches_only_the_old_replicas_while_n_is_raised():
-    stage = Stage(nodes=5)
+    stage = ConditionalStage(nodes=5)
     world, (a, b, *others) = stage.world, stage.nodes
     world.change(a, b"raise n", AlterKeyspace("default", {"n": 5, "r": 3, "w": 3}))
     stage.until(lambda: world.topology.keyspace("default").other is not None)
     stage.hold(is_topology_vote)
     world.run(5 * SECOND_US)  # The new replicas catch up, but cannot take over yet.
     for node in others:
-        stage.hold(is_accept, a, node)
+        stage.hold(is_accept, (a,), (node,))
     stage.call(a, create(b"x"))
     stage.call(a, READ)
     stage.allow(is_topology_vote)
@@ -370,27 +361,3 @@ def write_reaches_only_the_old_replicas_while_n_is_raised():
     stage.separate((a, b), tuple(others))
     assert stage.call(others[0], READ).outcome == OK
     return stage
-
-
-# ---- the tests -----------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("history", dict.fromkeys(HISTORIES.values()))
-def test_scripted_history_breaks_no_invariant(history):
-    history().check()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CONDITIONAL_MUTANTS)
-def test_scripted_history_finds_the_mutant(name):
-    mutant = CONDITIONAL_MUTANTS[name]
-    with planted(mutant), pytest.raises(Broken) as broken:
-        HISTORIES[name]().check()
-    assert broken.value.invariant == mutant.breaks
-
-
-@pytest.mark.parametrize("name", CONDITIONAL_MUTANTS)
-def test_mutant_fits_the_code(name):
-    with planted(CONDITIONAL_MUTANTS[name]):
-        pass

@@ -1,40 +1,28 @@
-"""Mutants of rebalancing, each with a short scenario that detects it.
+"""Histories that find the mutants of rebalancing.
 
-Random plans would need thousands of seeds. Each scenario passes on the unmodified store and fails
-with its mutant.
+Random plans would need thousands of seeds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable
+from functools import partial
 
-import pytest
-
-from kvnode.core.antientropy.former_replica import FormerReplica
 from kvnode.core.background_messages import KeysResponse
 from kvnode.core.batch import Family
-from kvnode.core.keys import Partition, encode_key
+from kvnode.core.keys import encode_key
 from kvnode.core.messages import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
-from kvnode.core.reaping.reap_proof import ReapBlocker, ReapProof
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
-from kvnode.core.ring.preference_lists import PreferenceLists
-from kvnode.core.ring.topology import Keyspace, Topology, Transfer
-from kvnode.core.ring.types import VACANT
+from kvnode.core.ring.topology import Keyspace, Transfer
 from kvnode.core.settings import Limits
-from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.resolve import counted_votes
-from tests.sim.bugs.planted import Mutant, Place, planted
+from tests.sim.bugs.planted import history
 from tests.sim.checks.handing_on import check_drain
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.history import OK
 from tests.sim.checks.invariants import states_of
-from tests.sim.checks.story import Broken
-from tests.sim.scenarios.test_anti_entropy import CONVERGE_US, REAP_US
-from tests.sim.scenarios.test_cluster import conflicted
-from tests.sim.scenarios.test_transfers import is_still
+from tests.sim.scenarios.clusters import CONVERGE_US, REAP_US, conflicted, is_still
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
@@ -45,70 +33,13 @@ ONE = Keyspace(name="one", n=1, r=1, w=1, sloppy=False)
 BRING_RECORDS = (ReplicaWrite, ReplicaReadReply, KeysResponse)
 
 
-# ---- bugs ----------------------------------------------------------------------------------------
+def _play(script: Callable[[Cluster], None], seed: int) -> None:
+    cluster = Cluster(seed, keyspaces=(Keyspace(name="default", sloppy=False), ONE))
+    cluster.run(S)
+    script(cluster)
 
 
-def no_hand_over() -> Sequence[Place]:
-    """As soon as newcomers are proven the old row is forgotten, and some may read by it still."""
-
-    def broken(self: PreferenceLists, partition: int) -> None:
-        self.read[partition] = self.moving.pop(partition).owners
-
-    return [(PreferenceLists, "hand_over", broken)]
-
-
-def hand_over_waits_for_nobody() -> Sequence[Place]:
-    """The old row is forgotten although most of it may not have heard that another one is read."""
-    return [(ClusterView, "late", lambda self, topology, partition: ())]
-
-
-def terms_ignored() -> Sequence[Place]:
-    """A newcomer counts as proven by what it told in an earlier term."""
-
-    def broken(self: ClusterView, topology: Topology, partition: int, number: int) -> bool:
-        return partition in self.statuses[number].proven
-
-    return [(ClusterView, "_is_proven", broken)]
-
-
-def who_moves_forward_is_believed() -> Sequence[Place]:
-    """Owners change places though keyspaces have different n: who was the last of three comes first
-    and keeps its floors, but has nothing of what has one copy."""
-    return [(PreferenceLists, "is_free", True)]
-
-
-def reaped_by_the_row_that_is_read() -> Sequence[Place]:
-    """While copies move, a tombstone goes whatever the owners of the other row have seen."""
-    obstacle, is_proven = ReapProof._obstacle, ReapProof._is_proven
-
-    def is_read(self: ReapProof, node: NodeNumber, partition: Partition) -> bool:
-        return node in self._replica.topology.owner_numbers[partition]
-
-    def obstacle_of_read(
-        self: ReapProof, node: NodeNumber, partition: Partition, held: Record
-    ) -> ReapBlocker | None:
-        return obstacle(self, node, partition, held) if is_read(self, node, partition) else None
-
-    def is_proven_if_read(self: ReapProof, node: NodeNumber, partition: Partition) -> bool:
-        return is_proven(self, node, partition) or not is_read(self, node, partition)
-
-    return [
-        (ReapProof, "_obstacle", obstacle_of_read),
-        (ReapProof, "_is_proven", is_proven_if_read),
-    ]
-
-
-def former_owner_deletes_at_once() -> Sequence[Place]:
-    """A copy goes as soon as others own its partition, whatever they lack of it."""
-    return [(FormerReplica, "_is_empty", lambda self, partition: True)]
-
-
-def copied_from_anybody() -> Sequence[Place]:
-    """A newcomer copies from whoever answers first, who may lack the votes of the one that goes."""
-    return [(Topology, "predecessor", lambda self, partition, newcomer: VACANT)]
-
-
-# ---- plans ---------------------------------------------------------------------------------------
+finds = partial(history, _play)
 
 
 def transfer(cluster: Cluster) -> Transfer | None:
@@ -133,6 +64,7 @@ def filled(cluster: Cluster) -> tuple[NodeNumber, NodeNumber]:
     return leaving, newcomer
 
 
+@finds("no handover", "handover without waiting")
 def most_of_the_old_row_is_cut_off(cluster: Cluster) -> None:
     leaving, _ = filled(cluster)
     behind = next(node for node in cluster.owners(NAME) if node != leaving)
@@ -146,6 +78,7 @@ def most_of_the_old_row_is_cut_off(cluster: Cluster) -> None:
     assert Client(cluster, 2).get(KEY, at=behind).value == b"old"
 
 
+@finds("a proof from an earlier term accepted")
 def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
     _, newcomer = filled(cluster)
     others = [host for number, host in cluster.hosts.items() if number != newcomer]
@@ -168,6 +101,7 @@ def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
     cluster.run(5 * S)
 
 
+@finds("a reordered replica trusted")
 def owners_of_different_numbers_of_copies_change(cluster: Cluster) -> None:
     """The first replica is the only one for a keyspace with n = 1."""
     keys = [b"%d" % number for number in range(40)]
@@ -180,6 +114,7 @@ def owners_of_different_numbers_of_copies_change(cluster: Cluster) -> None:
     assert [Client(cluster, 1).get(key, keyspace=ONE.name).value for key in keys] == [b"v"] * 40
 
 
+@finds("reaping ignores the pending replicas")
 def a_proven_newcomer_misses_a_delete(cluster: Cluster) -> None:
     _, newcomer = filled(cluster)
     cluster.isolate(newcomer)
@@ -190,6 +125,7 @@ def a_proven_newcomer_misses_a_delete(cluster: Cluster) -> None:
     end_well(cluster, [("default", KEY)])
 
 
+@finds("a former replica deletes at once")
 def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
     leaving, _ = filled(cluster)
     writer, others = Client(cluster, 1), [node for node in cluster.hosts if node != leaving]
@@ -205,6 +141,7 @@ def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
     assert Client(cluster, 2).get(KEY).value == b"new"
 
 
+@finds("a partition copied from any replica")
 def a_vote_is_with_who_leaves_alone(calm: Cluster) -> None:
     """Drain the only replica that knows of its own vote, without concurrent writes.
 
@@ -223,46 +160,3 @@ def a_vote_is_with_who_leaves_alone(calm: Cluster) -> None:
     for node in cluster.hosts:  # so that the other replicas respond first
         cluster.network.link(leaving, node).delay_us = (20_000, 30_000)
     check_drain(cluster, leaving, [("default", KEY)])
-
-
-class Case(NamedTuple):
-    """A mutant and the scenario that detects it."""
-
-    bug: Callable[[], Sequence[Place]]
-    plan: Callable[[Cluster], None]
-    breaks: str
-
-
-CASES = (
-    Case(no_hand_over, most_of_the_old_row_is_cut_off, "5-read-is-current"),
-    Case(hand_over_waits_for_nobody, most_of_the_old_row_is_cut_off, "5-read-is-current"),
-    Case(terms_ignored, a_newcomer_begins_again_and_is_not_heard, "10-proven-before-read"),
-    Case(
-        who_moves_forward_is_believed,
-        owners_of_different_numbers_of_copies_change,
-        "10-former-owners-keep",
-    ),
-    Case(reaped_by_the_row_that_is_read, a_proven_newcomer_misses_a_delete, "2-reaped-with-proof"),
-    Case(
-        former_owner_deletes_at_once,
-        who_leaves_has_the_only_copy_of_a_write,
-        "10-former-owners-keep",
-    ),
-    Case(copied_from_anybody, a_vote_is_with_who_leaves_alone, "7-a-transfer-decides-nothing"),
-)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.bug.__name__)
-def test_rebalancing_mutant_is_detected_by_its_scenario(case: Case, seed: int) -> None:
-    case.plan(linked(seed))
-    bug = Mutant(case.bug.__name__, case.bug.__doc__ or "", case.bug)
-    with planted(bug), pytest.raises(Broken) as found:
-        case.plan(linked(seed))
-    assert found.value.invariant == case.breaks, str(found.value)
-
-
-def linked(seed: int) -> Cluster:
-    cluster = Cluster(seed, keyspaces=(Keyspace(name="default", sloppy=False), ONE))
-    cluster.run(S)
-    return cluster

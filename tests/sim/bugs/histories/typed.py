@@ -7,47 +7,31 @@ nodes d and e. Node a runs the cleanup job.
 
 from __future__ import annotations
 
+from functools import partial
 from unittest.mock import patch
 
-import pytest
-
-from kvnode.core.messages import ReplicaRead, ReplicaWrite, WriteKind
+from kvnode.core.messages import ReplicaRead
 from kvnode.redis.isolation import watching
-from tests.sim.bugs.planted import planted
-from tests.sim.bugs.typed import TYPED_MUTANTS
-from tests.sim.checks.story import Broken
+from tests.sim.bugs.planted import history
 from tests.sim.checks.typed_queues import MOVED
-from tests.sim.scenarios.conditional_stage import is_exchange
-from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, NAME, Stage, is_member_write, staging
+from tests.sim.scenarios.stage import is_exchange, is_handoff, is_write
+from tests.sim.scenarios.typed_stage import (
+    CLEANUP_S,
+    KEY,
+    NAME,
+    TypedStage,
+    is_member_write,
+    staging,
+)
 from tests.sim.workloads import typed_workloads
 
-HISTORIES = {}
-"""The history that finds each mutant, by the mutant's name."""
+
+def _play(script, _seed):
+    with patch.object(typed_workloads, "HEALING_S", 25), staging():
+        script().check()
 
 
-@pytest.fixture(autouse=True)
-def _staging(monkeypatch):
-    monkeypatch.setattr(typed_workloads, "HEALING_S", 25)
-    with staging():
-        yield
-
-
-def finds(*mutants):
-    """Register a history as the one that finds these mutants."""
-
-    def register(history):
-        HISTORIES.update(dict.fromkeys(mutants, history))
-        return history
-
-    return register
-
-
-def is_write(message):
-    return type(message) is ReplicaWrite
-
-
-def is_handoff(message):
-    return is_write(message) and message.kind is WriteKind.HANDOFF
+finds = partial(history, _play)
 
 
 def compares_replicas(message):
@@ -66,7 +50,7 @@ def spreads_members(message):
 
 @finds("unswept")
 def key_is_deleted():
-    stage = Stage()
+    stage = TypedStage()
     a, b, _ = stage.nodes
     stage.call(a, f"SADD {KEY} x")
     stage.call(b, f"DEL {KEY}")
@@ -76,7 +60,7 @@ def key_is_deleted():
 
 @finds("creation clears", "never checked")
 def both_sides_create_the_key():
-    stage = Stage(nodes=5)
+    stage = TypedStage(nodes=5)
     a, _, c, d, _ = stage.nodes
     stage.separate((c, d))
     stage.call(a, f"SADD {KEY} x")
@@ -88,7 +72,7 @@ def both_sides_create_the_key():
 
 @finds("last header wins")
 def one_side_creates_the_key_after_the_other_has_deleted_it():
-    stage = Stage(nodes=5)
+    stage = TypedStage(nodes=5)
     a, _, c, d, _ = stage.nodes
     stage.separate((c, d))
     stage.call(a, f"SADD {KEY} x")
@@ -99,7 +83,7 @@ def one_side_creates_the_key_after_the_other_has_deleted_it():
 
 @finds("never restored")
 def one_side_adds_a_member_after_the_other_has_deleted_the_key():
-    stage = Stage(nodes=5)
+    stage = TypedStage(nodes=5)
     a, _, c, d, _ = stage.nodes
     stage.call(a, f"SADD {KEY} x")
     stage.separate((c, d))
@@ -110,7 +94,7 @@ def one_side_adds_a_member_after_the_other_has_deleted_the_key():
 
 @finds("emptying clears")
 def one_side_empties_the_key_after_the_other_has_added_a_member():
-    stage = Stage(nodes=5)
+    stage = TypedStage(nodes=5)
     a, _, c, d, _ = stage.nodes
     stage.call(a, f"SADD {KEY} x")
     stage.call(a, f"PEXPIRE {KEY} 1000000")
@@ -124,7 +108,7 @@ def one_side_empties_the_key_after_the_other_has_added_a_member():
 
 
 def member_is_delayed_past_a_delete(seconds, **limits):
-    stage = Stage(**limits)
+    stage = TypedStage(**limits)
     stage.run(3)  # Nodes that have just started do not clean up.
     a, b, _ = stage.nodes
     held = stage.delay(b, is_member_write)
@@ -151,7 +135,7 @@ def member_is_delayed_by_less_than_the_timeout():
 
 @finds("sweep despite hints")
 def member_waits_in_hints():
-    stage = Stage(nodes=5)
+    stage = TypedStage(nodes=5)
     a, b, c, d, e = stage.nodes
     stage.call(a, f"SADD {KEY} x")
     held = stage.delay(d, is_member_write)
@@ -162,7 +146,9 @@ def member_waits_in_hints():
     stage.until(lambda: add.outcome)
     stage.run(0.1)
     stage.call(a, f"DEL {KEY}")
-    stage.heal(keeps=(is_handoff, (d, e), (a, b, c)))
+    stage.release()
+    stage.hold(is_handoff, (d, e), (a, b, c))
+    stage.reconnect()
     stage.run(CLEANUP_S)
     stage.heal()
     stage.run(CLEANUP_S)
@@ -171,7 +157,7 @@ def member_waits_in_hints():
 
 @finds("sweep of two replicas")
 def member_reaches_only_one_replica():
-    stage = Stage()
+    stage = TypedStage()
     a, b, c = stage.nodes
     stage.call(a, f"SADD {KEY} x")
     stage.hold(spreads_members, (a, b), (c,))
@@ -186,7 +172,7 @@ def member_reaches_only_one_replica():
 
 @finds("sweep stamps now")
 def member_is_added_again_during_the_sweep():
-    stage = Stage()
+    stage = TypedStage()
     a, b, _ = stage.nodes
     stage.call(b, f"SADD {KEY} x")
     held = stage.delay(a, is_member_write)
@@ -202,7 +188,7 @@ def member_is_added_again_during_the_sweep():
 
 def replica_misses_the_whole_cleanup(**limits):
     """Let an emptied key be cleaned up. Node c still has the old header, and is then cut off."""
-    stage = Stage(nodes=5, **limits)
+    stage = TypedStage(nodes=5, **limits)
     a, b, c, d, e = stage.nodes
     stage.call(a, f"SADD {KEY} x")
     stage.run(CLEANUP_S)  # The scrub has passed, and does not check the key again.
@@ -225,7 +211,9 @@ def member_waits_in_hints_while_the_header_is_reaped():
     stage.separate((c,))
     held[0]()
     stage.until(lambda: add.outcome)
-    stage.heal(keeps=(is_handoff, (d, e), (a, b, c)))
+    stage.release()
+    stage.hold(is_handoff, (d, e), (a, b, c))
+    stage.reconnect()
     stage.run(CLEANUP_S)
     return stage
 
@@ -258,7 +246,7 @@ def zadd_stops_after_its_first_write(stage, node):
 
 @finds("member before index")
 def node_dies_in_the_middle_of_a_zadd():
-    stage = Stage()
+    stage = TypedStage()
     a, b, _ = stage.nodes
     stage.call(a, f"ZADD {KEY} 1 x")
     stage.run(CLEANUP_S)  # The scrub has passed, and does not check the key again.
@@ -269,7 +257,7 @@ def node_dies_in_the_middle_of_a_zadd():
 
 @finds("reader deletes newer entry")
 def range_is_read_in_the_middle_of_a_zadd():
-    stage = Stage()
+    stage = TypedStage()
     a, b, _ = stage.nodes
     add, go_on = zadd_stops_after_its_first_write(stage, b)
     stage.call(a, f"ZRANGE {KEY} 0 -1 WITHSCORES")
@@ -284,7 +272,7 @@ def range_is_read_in_the_middle_of_a_zadd():
 
 @finds("plain pop")
 def both_sides_pop():
-    stage = Stage(nodes=5)
+    stage = TypedStage(nodes=5)
     a, _, c, d, _ = stage.nodes
     stage.call(a, f"RPUSH {KEY} x")
     stage.separate((c, d))
@@ -295,7 +283,7 @@ def both_sides_pop():
 
 @finds("no pass")
 def item_arrives_by_a_late_hint():
-    stage = Stage(nodes=5)
+    stage = TypedStage(nodes=5)
     a, b, c, d, e = stage.nodes
     stage.call(a, f"RPUSH {KEY} x")
     stage.separate((c, d))
@@ -311,7 +299,7 @@ def item_arrives_by_a_late_hint():
 
 @finds("move deletes first")
 def nodes_die_in_the_middle_of_a_move():
-    stage = Stage()
+    stage = TypedStage()
     stage.call(1, f"RPUSH {KEY} x")
     held = [stage.delay(node, is_member_write) for node in stage.nodes]
     stage.begin(1, f"LMOVE {KEY} {KEY}{MOVED} LEFT RIGHT")
@@ -334,7 +322,7 @@ def move_is_completed_after_its_destination_was_cleaned_up():
 
 @finds("push joins the batch")
 def job_is_written_slowly_and_then_queued():
-    stage = Stage()
+    stage = TypedStage()
     stage.call(2, "SADD &jobs old")
     stage.begin(2, f"BLPOP {KEY} 5")
     held = stage.delay(1, lambda it: is_member_write(it) and it.collection == b"&jobs")
@@ -351,7 +339,7 @@ def job_is_written_slowly_and_then_queued():
 @finds("reads not repeated")
 @patch.object(watching, "COMPARED_MEMBERS", 0)  # All members are in the middle of the key.
 def two_transactions_watch_one_key():
-    stage = Stage()
+    stage = TypedStage()
     stage.workloads.transact(1, "first", KEY, "&shared")
     stage.run(1)
     for node in (1, 2):
@@ -362,7 +350,7 @@ def two_transactions_watch_one_key():
 
 @finds("written keys unlocked")
 def two_transactions_write_one_key():
-    stage = Stage()
+    stage = TypedStage()
     held = stage.delay(1, lambda it: is_member_write(it) and it.collection == KEY.encode())
     stage.workloads.transact(1, "slow", KEY, "&shared")
     stage.until(lambda: held)
@@ -370,35 +358,3 @@ def two_transactions_write_one_key():
     stage.run(0.5)
     held[0]()
     return stage
-
-
-# ---- the tests ---------------------------------------------------------------------------------
-
-
-def test_expire_succeeds_if_only_its_check_for_an_empty_key_fails():
-    stage = Stage(nodes=5)
-    _, _, c, d, _ = stage.nodes
-    stage.separate((c, d))
-    stage.call(c, f"SADD {KEY} x")
-    assert stage.call(c, f"PEXPIRE {KEY} 1000000") == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("history", dict.fromkeys(HISTORIES.values()))
-def test_unmodified_code_passes_the_history(history):
-    history().check()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", TYPED_MUTANTS)
-def test_scripted_history_finds_the_mutant(name):
-    mutant = TYPED_MUTANTS[name]
-    with planted(mutant), pytest.raises(Broken) as broken:
-        HISTORIES[name]().check()
-    assert broken.value.invariant == mutant.breaks
-
-
-@pytest.mark.parametrize("name", TYPED_MUTANTS)
-def test_mutant_fits_the_code(name):
-    with planted(TYPED_MUTANTS[name]):
-        pass
