@@ -25,6 +25,7 @@ from pathlib import Path
 from signal import SIGKILL, SIGTERM
 from types import TracebackType
 from typing import Any, Self
+from urllib.parse import quote
 
 from kvclient._api.async_client import AsyncClient
 from kvclient._api.client import Client
@@ -258,7 +259,10 @@ class Cluster:
         Raises:
             KitError: The node does not respond, or has no such metric.
         """
-        return figure(self._node(name).page("/metrics"), metric)
+        node, series = self._node(name), f"kvnode_{quote(metric)}"
+        page = node.page(f"/metrics?name[]={series}&name[]={series}_total")
+        # The whole page is much slower to render, but a node before 0.4.0 cannot select metrics.
+        return figure(page if series in page else node.page("/metrics"), metric)
 
     def client(self, **options: Any) -> Client:
         """Return a `kvclient.Client` for this cluster. `options` are passed to its constructor."""

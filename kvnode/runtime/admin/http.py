@@ -98,7 +98,8 @@ class HttpServer(Collector):
         """
         self._scrapes = threading.BoundedSemaphore(_SCRAPES_MAX)
         self._scrapers = ThreadPoolExecutor(_SCRAPES_MAX, "scrape")
-        self.registry = CollectorRegistry()
+        # Without this option, a scrape that selects metrics with `?name[]=` would return nothing.
+        self.registry = CollectorRegistry(support_collectors_without_names=True)
         """Collectors register here for metric types that `metrics` cannot express."""
         self.registry.register(self)
         add_process(self.registry)

@@ -95,6 +95,11 @@ def test_probes_and_metrics_are_served_over_http(trio: Nodes) -> None:
     assert trio.metric("n1", "proven") == 1
 
 
+def test_a_scrape_can_select_metrics_by_name(trio: Nodes) -> None:
+    _, text = trio.page("n1", "/metrics?name[]=kvnode_up&name[]=kvnode_turns_total")
+    assert set(re.findall(r"^\w+", text, re.MULTILINE)) == {"kvnode_up", "kvnode_turns_total"}
+
+
 def test_alerts_and_dashboard_use_only_metrics_that_exist(trio: Nodes) -> None:
     """A query for a metric that does not exist still parses, but its alert never fires."""
     deploy = Path(__file__).resolve().parents[3] / "docs/deploy"
