@@ -7,6 +7,7 @@ kills its nodes at teardown. Nodes and commands start through the fork server
 
 from __future__ import annotations
 
+import itertools
 import signal
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
@@ -14,10 +15,32 @@ from pathlib import Path
 
 import pytest
 
+from kvclient import testing
+from kvclient.testing import files
 from tests.support.processes.forkserver import forking
+from tests.support.processes.forkserver_main import CHEAP_HASHES
 from tests.support.processes.nodes import LIVING, NO_SUSPICION, Nodes
+from tests.support.scale import is_soak
 
 Cluster = Callable[..., Nodes]
+
+_FEW_PARTITIONS = 32
+_WITH_DEFAULT_COSTS = (
+    "api/test_services.py",
+    "cli/test_command.py",
+    "cli/test_repair.py",
+    "cli/test_serve.py",
+    "faults/test_crash.py",
+    "faults/test_main_job.py",
+    "faults/test_reading_all.py",
+    "manual/*.py",
+    "membership/test_identity.py",
+    "membership/test_recover.py",
+    "redis/test_access.py",
+    "security/test_unauthenticated.py",
+    "thresholds/test_keys.py",
+)
+"""The files whose clusters keep the default 256 partitions and the real cost of password hashes."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -44,32 +67,56 @@ def _forking() -> Iterator[None]:
         yield
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Provide a function that creates and starts a cluster for this test alone."""
-    made: list[Nodes] = []
-    cleanup = ExitStack()
+@pytest.fixture(scope="module", autouse=True)
+def _light_clusters(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give a file's clusters fewer partitions and cheap password hashes, except in a soak.
+
+    Scans, anti-entropy and rebalancing do work for each partition, even for an empty one.
+    """
+    usual = files._described
+
+    def described(*arguments) -> str:
+        table = "[cluster]\n"
+        return usual(*arguments).replace(table, f"{table}partitions = {_FEW_PARTITIONS}\n")
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not is_soak() and not any(map(request.path.match, _WITH_DEFAULT_COSTS)):
+            patch.setattr(Nodes, "partitions", _FEW_PARTITIONS)
+            patch.setattr(files, "_described", described)
+            patch.setenv(CHEAP_HASHES, "1")
+        yield
+
+
+def _clusters(directory: Path) -> Iterator[Cluster]:
+    numbers = itertools.count()
 
     def make(count: int = 3, *, start: bool = True, **how: object) -> Nodes:
-        nodes = Nodes(tmp_path / f"cluster{len(made)}", count, **how)  # type: ignore[arg-type]
-        made.append(nodes)
+        nodes = Nodes(directory / f"cluster{next(numbers)}", count, **how)
         cleanup.callback(nodes.close)
         if start:
             nodes.start()
             nodes.wait_linked()
         return nodes
 
-    with cleanup:
+    with ExitStack() as cleanup:
         yield make
 
 
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """Provide a function that creates and starts a cluster for this test alone."""
+    yield from _clusters(tmp_path)
+
+
 @pytest.fixture(scope="module")
-def _survivors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    nodes = Nodes(tmp_path_factory.mktemp("survivors") / "cluster", 3)
-    try:
-        yield nodes
-    finally:
-        nodes.close()
+def module_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Provide a function like `cluster`, for fixtures that the tests of a module share."""
+    yield from _clusters(tmp_path_factory.mktemp("shared"))
+
+
+@pytest.fixture(scope="module")
+def _survivors(module_cluster: Cluster) -> Nodes:
+    return module_cluster(start=False)
 
 
 @pytest.fixture
@@ -83,12 +130,13 @@ def survivors(_survivors: Nodes) -> Nodes:
 
 
 @pytest.fixture(scope="module")
-def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+def trio(module_cluster: Cluster) -> Nodes:
     """Provide three nodes shared by a module. Tests must leave them healthy."""
-    nodes = Nodes(tmp_path_factory.mktemp("trio") / "cluster", 3, settings=NO_SUSPICION)
-    try:
-        nodes.start()
-        nodes.wait_linked()
-        yield nodes
-    finally:
-        nodes.close()
+    return module_cluster(settings=NO_SUSPICION)
+
+
+@pytest.fixture(scope="module")
+def secured() -> Iterator[testing.Cluster]:
+    """Provide three nodes with TLS, shared by a module, which may extend this fixture."""
+    with testing.Cluster(3, links=False, is_secured=True) as started:
+        yield started

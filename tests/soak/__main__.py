@@ -63,10 +63,16 @@ MUTANTS = "tests/sim/bugs/test_detection.py"
 RETURNING = "tests/cluster/faults/test_returning.py"
 ROLLING = "test_rolling_faults_fail_no_operation_and_lose_no_data"
 JOBS = (
-    Job("main job", ("tests/cluster/faults/test_main_job.py", "tests/cluster/manual/test_readme.py")),
+    Job("main job", (
+        "tests/cluster/faults/test_main_job.py", "tests/cluster/manual/test_readme.py",
+    )),
     Job("readiness", (f"{COMMAND}::test_up_starts_five_nodes_and_reports_the_startup_time",)),
-    Job("model", ("tests/cluster/faults/test_model.py::test_consecutive_seeds_agree_with_the_model",)),
+    Job("model", (
+        "tests/cluster/faults/test_model.py::test_consecutive_seeds_agree_with_the_model",
+    )),
     Job("crashes and power cuts", ("tests/cluster/faults/test_crash.py",)),
+    Job("failing background jobs", ("tests/cluster/faults/test_background_failures.py",)),
+    Job("other stores", ("tests/cluster/tooling/test_bench_peers.py",)),
     Job("overload", ("tests/cluster/faults/test_overload.py",)),
     Job("damaged, full and failing disks", (
         "tests/cluster/faults/test_damage.py", "tests/unit/storage/test_rebuild.py",

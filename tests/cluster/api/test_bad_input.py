@@ -28,6 +28,9 @@ from tests.support.clients import wire
 from tests.support.clients.wire import Refusal, Stream, call
 from tests.support.processes.nodes import Nodes, until
 
+pytestmark = pytest.mark.slow
+
+
 _GROWTH_MAX = 32 << 20
 _NODE = "n1"
 

@@ -11,6 +11,9 @@ from kvproto import kv_pb2
 from kvproto.kv_pb2_grpc import KVStub
 from tests.support.processes.nodes import Nodes, until, wait_for_topology
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = [f"2026-12-23T10:{number:03}" for number in range(300)]
 
 

@@ -6,9 +6,7 @@ import pytest
 
 import kvclient
 from tests.support.processes.nodes import (
-    NO_SUSPICION,
     PATIENT_CLIENT,
-    Nodes,
     until,
     wait_for_topology,
 )
@@ -18,20 +16,9 @@ pytestmark = pytest.mark.slow
 MIB = 1 << 20
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    nodes = Nodes(tmp_path_factory.mktemp("features") / "cluster", 3, settings=NO_SUSPICION)
-    try:
-        nodes.start()
-        nodes.wait_linked()
-        yield nodes
-    finally:
-        nodes.close()
-
-
 @pytest.fixture
-def db(nodes):
-    with kvclient.Client(nodes.seeds, timeout=60, bounds=PATIENT_CLIENT) as client:
+def db(trio):
+    with kvclient.Client(trio.seeds, timeout=60, bounds=PATIENT_CLIENT) as client:
         yield client
 
 
@@ -93,13 +80,13 @@ def test_recreated_keyspace_has_none_of_the_old_values_numbers_or_locks(db):
         lease.release()
 
 
-def test_conditional_writes_in_a_periodic_keyspace_survive_killing_all_nodes(nodes, db):
+def test_conditional_writes_in_a_periodic_keyspace_survive_killing_all_nodes(trio, db):
     keys = created(db, "periodic", durability="periodic", w=1, r=1)
     version = keys.put_if("name", b"ada", absent=True)
     numbers = [keys.next_number("sequence") for _ in range(20)]
-    nodes.kill()
-    nodes.start()
-    nodes.wait_linked()
+    trio.kill()
+    trio.start()
+    trio.wait_linked()
     db.wait_converged(120)
     assert keys.get_latest("name")[:2] == (b"ada", version)
     assert [*numbers, keys.next_number("sequence")] == list(range(1, 22))

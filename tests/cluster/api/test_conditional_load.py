@@ -18,7 +18,7 @@ import kvclient
 from kvnode.cli.cluster.local import SERVE
 from tests.support.measurements import report_measurements
 from tests.support.processes import measured_node
-from tests.support.processes.nodes import Nodes, until, wait_for_topology
+from tests.support.processes.nodes import until, wait_for_topology
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.workloads.conditional_load import STUCK_S, TIMEOUT_S, busiest_proposer, calling
 
@@ -42,12 +42,8 @@ _names = (f"space{number}" for number in itertools.count())
 
 
 @pytest.fixture(scope="module")
-def _shared(tmp_path_factory):
-    nodes = Nodes(tmp_path_factory.mktemp("conditional") / "cluster", 3, settings=QUICK_PURGING)
-    try:
-        yield nodes
-    finally:
-        nodes.close()
+def _shared(module_cluster):
+    return module_cluster(3, settings=QUICK_PURGING, start=False)
 
 
 @pytest.fixture

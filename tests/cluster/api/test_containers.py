@@ -22,12 +22,12 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def secured() -> Iterator[Cluster]:
-    with Cluster(3, links=False, is_secured=True) as cluster, cluster.client(timeout=30) as db:
+def secured(secured: Cluster) -> Cluster:
+    with secured.client(timeout=30) as db:
         rights = [Right("read", "default", "ann:"), Right("write", "default", "ann:")]
         db.create_user("ann", password=PASSWORD, rights=rights)
         wait_for_topology(db)
-        yield cluster
+    return secured
 
 
 @pytest.fixture

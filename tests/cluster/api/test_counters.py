@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import kvclient
 from tests.support.processes.nodes import Nodes
+
+pytestmark = pytest.mark.slow
+
 
 _WORKERS = 40
 _EACH = 60

@@ -146,7 +146,8 @@ def test_replication_factor_can_be_raised_and_lowered_under_load(
         with Steady(carts) as steady:
             status, printed = nodes.run("keyspace", "alter", "carts", "--n", "3")
             assert (status, "pass --yes" in printed) == (2, True)
-            assert "512 of 768 partition replicas to move" in printed
+            partitions = Nodes.partitions
+            assert f"{2 * partitions} of {3 * partitions} partition replicas to move" in printed
             assert nodes.run("keyspace", "alter", "carts", "--n", "3", "--yes")[0] == 0
             until(lambda: db.topology.keyspaces["carts"].n == 3, what="the client seeing the new n")
             assert db.topology.keyspaces["carts"].r == 2
@@ -235,6 +236,7 @@ def test_keyspace_commands_apply_changes_and_update_cluster_toml(
     [("keyspace", "create", "carts"), ("set", "n1", "--rack", "a", "--yes", "--detach")],
     ids=["keyspace", "member"],
 )
+@pytest.mark.slow
 def test_a_node_that_was_down_during_the_first_change_starts_and_catches_up(cluster, change):
     nodes = cluster()
     with nodes.client() as db:

@@ -13,6 +13,9 @@ import kvclient
 from kvnode.cli.backup.folder import BackupFolder
 from tests.support.processes.nodes import Nodes, until
 
+pytestmark = pytest.mark.slow
+
+
 Cluster = Callable[..., Nodes]
 _BRISK = "\n[limits]\nsettle_after_ms = 300\nexchange_interval_ms = 500\n"
 
@@ -69,7 +72,6 @@ def test_backup_taken_with_a_dead_node_restores_fully_into_a_smaller_cluster(
         assert db.keyspace("old").get("k8") == b"8"
 
 
-@pytest.mark.slow
 def test_restore_reproduces_the_data_and_the_conflict_log(cluster: Cluster, tmp_path: Path) -> None:
     folder = str(tmp_path / "backups")
     nodes = cluster(3, settings=_BRISK)

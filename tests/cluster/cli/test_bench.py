@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.processes.nodes import Nodes, environment
+from tests.support.processes.nodes import KVNODE, Nodes, environment
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +24,7 @@ MADE_OF = {
 def bench(trio: Nodes, *words: object) -> subprocess.Popen[str]:
     seeds = ",".join(trio.local.addresses)
     return subprocess.Popen(
-        [sys.executable, "-m", "kvnode.cli.main", "bench", "--seeds", seeds, *map(str, words)],
+        [*KVNODE, "bench", "--seeds", seeds, *map(str, words)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -6,7 +6,6 @@ import json
 import re
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,7 +20,7 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
 from kvnode.cli.load import chaos as command_module
 from kvnode.cli.main import main
-from tests.support.processes.nodes import environment, until
+from tests.support.processes.nodes import KVNODE, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +40,7 @@ for_s = 0.2
 
 def chaos(*words: object, **variables: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "kvnode.cli.main", "chaos", *map(str, words)],
+        [*KVNODE, "chaos", *map(str, words)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

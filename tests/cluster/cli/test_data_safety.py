@@ -19,7 +19,7 @@ import pytest
 import kvclient
 from kvnode.cli.backup.folder import BackupFolder
 from kvproto import parts
-from tests.support.processes.nodes import finished, until, without_progress
+from tests.support.processes.nodes import finished, until, wait_for_topology, without_progress
 
 pytestmark = pytest.mark.slow
 
@@ -43,16 +43,12 @@ def run(trio, db):
     """Run a command once all nodes have the latest topology; return its output."""
 
     def call(*words, status=0):
-        wait_for_epoch(trio, db)
+        wait_for_topology(db)
         ended, output = trio.run(*map(str, words))
         assert ended == status, output
         return output
 
     return call
-
-
-def wait_for_epoch(nodes, db):
-    until(lambda: all(nodes.status(node).epoch >= db.topology.epoch for node in nodes.ids))
 
 
 def start(nodes, *words):
@@ -180,7 +176,7 @@ def test_a_backup_holds_a_conflict_log_of_more_than_10000_entries(trio, db, run,
                 batch = map(settled, range(first, first + 1_010))
                 await client.keyspace(name).stored().restore_conflicts(batch)
 
-    wait_for_epoch(trio, db)
+    wait_for_topology(db)
     asyncio.run(fill())
     run("backup", tmp_path, "--keyspace", name)
     folder = BackupFolder(tmp_path)
@@ -210,7 +206,7 @@ def test_a_client_does_not_carry_its_total_into_a_recreated_keyspace(trio, db, n
     db.keyspace(name).incr("a", 50)
     db.drop_keyspace(name)
     db.create_keyspace(name)
-    wait_for_epoch(trio, db)
+    wait_for_topology(db)
     assert db.keyspace(name).incr("a") == 1
 
 
@@ -272,7 +268,7 @@ def test_the_collections_of_a_keyspace_can_be_listed(db, name, run):
 
 def test_an_import_from_a_stalled_pipe_stores_its_rows_and_obeys_ctrl_c(trio, db, name, tmp_path):
     os.mkfifo(pipe := tmp_path / "pipe")
-    wait_for_epoch(trio, db)
+    wait_for_topology(db)
     with start(trio, "import", pipe, "--keyspace", name) as process, pipe.open("wb") as rows:
         rows.writelines(b'{"key": "%d", "value": "%s"}\n' % (n, b"v" * 400) for n in range(600))
         rows.flush()

@@ -11,6 +11,9 @@ import pytest
 
 from tests.support.processes.nodes import Nodes, wait_for_topology
 
+pytestmark = pytest.mark.slow
+
+
 TABLE = "Customers;;\r\n\r\nKey;Value;Expires\r\nuser:1;Ada;\r\nuser:2;'007;2100-01-01T00:00Z\r\n"
 
 
@@ -65,7 +68,6 @@ def test_export_then_import_reproduces_the_rows(trio: Nodes, tmp_path: Path, nam
         assert list(db.collection("room").rows()) == entries
 
 
-@pytest.mark.slow
 def test_an_ordinary_table_is_stored_by_its_key_column(trio, tmp_path):
     file = tmp_path / "airports.csv"
     file.write_bytes(b'iata,name,expires\r\nA,old,\r\nA,"two\r\nlines",4102444800\r\n')
@@ -80,7 +82,6 @@ def test_an_ordinary_table_is_stored_by_its_key_column(trio, tmp_path):
     assert (row.key, row.expires_ms) == (b"air:A", 4_102_444_800_000)
 
 
-@pytest.mark.slow
 def test_large_values_keep_their_expiry_in_a_keyspace_with_a_default_ttl(trio, tmp_path):
     file, value = tmp_path / "large.csv", "x" * 600_000
     file.write_text(f"key,value,expires\na,{value},never\nb,{value},4102444800123\nc,{value},\n")
@@ -97,7 +98,6 @@ def test_large_values_keep_their_expiry_in_a_keyspace_with_a_default_ttl(trio, t
         assert 0 < db.ttl("c") <= 500
 
 
-@pytest.mark.slow
 def test_an_export_follows_a_link_keeps_the_mode_and_writes_into_a_pipe(trio, tmp_path):
     with trio.client() as client:
         client.put("unix:1", b"1")

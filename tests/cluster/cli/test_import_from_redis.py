@@ -22,23 +22,21 @@ from tests.support.clients.callers import PASSWORD
 from tests.support.clients.resp import RespClient
 from tests.support.processes.nodes import wait_for_topology
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server"),
-]
+needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
+pytestmark = [pytest.mark.slow, needs_redis]
 
 SECRET = "s3cr/et:@word"
 ENCODED = "s3cr%2Fet%3A%40word"
 
 
 @pytest.fixture(scope="module")
-def secured() -> Iterator[Cluster]:
-    with Cluster(3, links=False, is_secured=True) as cluster, cluster.client(timeout=30) as db:
+def secured(secured: Cluster) -> Cluster:
+    with secured.client(timeout=30) as db:
         rights = [Right("read", "default", "ann:"), Right("write", "default", "ann:")]
         db.create_user("ann", password=PASSWORD, rights=rights)
         db.create_keyspace("cache", ttl=3_600)
         wait_for_topology(db)
-        yield cluster
+    return secured
 
 
 @pytest.fixture

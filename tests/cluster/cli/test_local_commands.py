@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
@@ -20,7 +19,7 @@ from kvnode.cli.main import main
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
 from kvproto import parts
-from tests.support.processes.nodes import environment, free_base, without_progress
+from tests.support.processes.nodes import KVNODE, environment, free_base, without_progress
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +33,7 @@ def up(tmp_path_factory):
         data, replace(config.default_config(3, free_base(4)), limits=LIMITS)
     )
     with subprocess.Popen(
-        [sys.executable, "-m", "kvnode.cli.main", "up", "--data", str(data)],
+        [*KVNODE, "up", "--data", str(data)],
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment(),
     ) as process:  # fmt: skip
         try:

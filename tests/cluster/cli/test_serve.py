@@ -11,7 +11,6 @@ import resource
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +19,10 @@ import pytest
 import rocksdict
 
 from kvnode.storage.rocks import COLUMNS
-from tests.support.processes.nodes import Nodes, environment, finished, free_base, until
+from tests.support.processes.nodes import KVNODE, Nodes, environment, finished, free_base, until
+
+pytestmark = pytest.mark.slow
+
 
 Cluster = Callable[..., Nodes]
 
@@ -45,7 +47,7 @@ def serving(
         *("--data", data or nodes.local.directory / "data", *words),
     )
     return subprocess.Popen(
-        [*before, sys.executable, "-m", "kvnode.cli.main", "serve", *map(str, options)],
+        [*before, *KVNODE, "serve", *map(str, options)],
         stdin=subprocess.DEVNULL,
         text=True,
         env=environment(),

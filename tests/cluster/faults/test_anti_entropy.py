@@ -166,7 +166,7 @@ def test_cluster_wide_power_cut_makes_all_partitions_unproven_until_they_converg
     nodes.start()
     nodes.wait_linked()
     for name in nodes.ids:
-        assert "partitions_in_doubt count=256" in nodes.log(name)
+        assert f"partitions_in_doubt count={nodes.partitions}" in nodes.log(name)
     with nodes.client() as client:
         client.wait_converged(CONVERGE_S)
         found = client.get_many(writers.acked)

@@ -17,6 +17,10 @@ from kvnode.core.jobs.failures import JobName
 from tests.support.processes import lowered_node
 from tests.support.processes.buggy_node import BAD_REPAIR, INVALID_SCAN, PROGRAM, bugs_of
 from tests.support.processes.nodes import finished, until
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
 
 DATA = {f"key{number}": b"value %d" % number for number in range(500)}
 
@@ -30,12 +34,12 @@ def short_pauses(monkeypatch):
 
 
 @pytest.fixture
-def nodes(cluster):
+def nodes(cluster, request):
     """Three nodes that hold DATA. No node is a fallback, so only anti-entropy repairs a replica."""
-    made = cluster(3, program=PROGRAM)
+    made = cluster(getattr(request, "param", 3), program=PROGRAM)
     bugs_of(made.local.directory).mkdir()
     with made.client() as db:
-        db.put_many(DATA, w=3)
+        db.put_many(DATA, w=len(made.ids))
     return made
 
 
@@ -71,7 +75,7 @@ def writing(nodes):
             for number in itertools.count():
                 db.put(f"live{number}", b"%d" % number)
                 written[f"live{number}"] = b"%d" % number
-                if stop.wait(0.01):
+                if stop.wait(0.05):
                     return
 
     with ThreadPoolExecutor(1) as pool:
@@ -94,10 +98,11 @@ def logged_pauses(nodes, name, job):
     return [int(seconds) for seconds in re.findall(pattern, nodes.node(name).log.read_text())]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize("nodes", [scaled(1, soak=3)], indirect=True)
 @pytest.mark.parametrize("job", JobName)
 def test_every_node_keeps_its_data_and_serves_when_a_job_fails_on_all_of_them(nodes, job):
+    """One node is enough to check each job. The tests below fail four jobs on three nodes."""
     pids = nodes.local.pids()
     with writing(nodes):
         plant(nodes, job)
@@ -109,7 +114,6 @@ def test_every_node_keeps_its_data_and_serves_when_a_job_fails_on_all_of_them(no
         assert nodes.status(name).records >= len(DATA)
 
 
-@pytest.mark.slow
 def test_the_restart_after_a_failure_ignores_an_unfinished_edit_of_cluster_toml(nodes):
     with (nodes.local.directory / "cluster.toml").open("a") as file:
         file.write("\n[limits]\nhint_rat = 5\n")
@@ -146,7 +150,6 @@ def test_a_failed_job_is_named_in_the_log_the_metrics_the_status_and_the_web_ui(
     until(lambda: "Background job reaping on n3 failed" in findings(), what="the web UI naming it")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends_it(
     short_pauses, nodes
@@ -165,7 +168,6 @@ def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends
     assert not nodes.status("n1").failed_jobs
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("bug", [INVALID_SCAN, BAD_REPAIR])
 def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(short_pauses, nodes, bug):
@@ -188,7 +190,6 @@ def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(short_p
     assert_readable(nodes, missed)
 
 
-@pytest.mark.slow
 def test_commands_that_wait_for_a_paused_job_name_it(nodes):
     nodes.kill("n3")
     with nodes.client() as db:

@@ -23,19 +23,19 @@ from tests.support import seeds
 from tests.support.clients.wire import Refusal, Stream, call
 from tests.support.processes.nodes import Nodes
 
+pytestmark = pytest.mark.slow
+
+
 _NODE, _ME = "n1", "n3"
 _FAR_OFF = 60_000
 
 
 @pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+def pair(module_cluster) -> Nodes:
     """Provide n1 and n2 of a three-node cluster. The tests act as n3."""
-    nodes = Nodes(tmp_path_factory.mktemp("pair") / "cluster", 3)
-    try:
-        nodes.start("n1", "n2")
-        yield nodes
-    finally:
-        nodes.close()
+    nodes = module_cluster(start=False)
+    nodes.start("n1", "n2")
+    return nodes
 
 
 @pytest.fixture(autouse=True)

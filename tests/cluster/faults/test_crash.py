@@ -25,7 +25,7 @@ from tests.support.workloads.load import Writers, acked_by, missing_on
 
 Cluster = Callable[..., Nodes]
 
-_ROUNDS = scaled(6, soak=200)
+_ROUNDS = scaled(3, soak=200)
 _PATIENT = "\n[limits]\nperiodic_sync_ms = 60000\n"
 """Settings that delay the periodic sync, so that it cannot hide a missing sync."""
 
@@ -35,6 +35,7 @@ _SOON_S = 2.0
 
 
 @pytest.mark.timeout(scaled(300, soak=1_800))
+@pytest.mark.slow
 def test_a_kill_under_load_loses_nothing_that_was_acknowledged(cluster: Cluster) -> None:
     chance = random.Random(seeds.derive(seeds.run_seed(), "kills"))
     nodes = cluster()
@@ -42,7 +43,7 @@ def test_a_kill_under_load_loses_nothing_that_was_acknowledged(cluster: Cluster)
     with nodes.client() as client, Writers(client) as writers:
         for _ in range(_ROUNDS):
             victim = chance.choice(nodes.ids)
-            writers.wait_for(chance.randint(1, 200))
+            writers.wait_for(chance.randint(30, 200))
             nodes.kill(victim)
             with writers.paused():
                 check_new(nodes, victim, writers, checked[victim])

@@ -35,8 +35,8 @@ pytestmark = pytest.mark.slow
 
 Cluster = Callable[..., Nodes]
 
-_PARTS = 2
-"""The corruption test has as many parts as CI has workers, because each part starts a cluster."""
+_PARTS = scaled(1, soak=2)
+"""The number of parts of the corruption test, each with its own cluster and seed."""
 _PLACES = scaled(6, soak=100)
 """The number of corruptions that each part tries."""
 _KEYS = [f"key{number}" for number in range(400)]

@@ -9,7 +9,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,7 +20,7 @@ import pytest
 from kvproto import kv_pb2, peer_pb2
 from tests.support.clients import wire
 from tests.support.clients.wire import Refusal, Stream, call
-from tests.support.processes.nodes import Nodes, environment, finished, free_base, until
+from tests.support.processes.nodes import KVNODE, Nodes, environment, finished, free_base, until
 from tests.support.workloads.load import Writers, acked_by, missing_on
 
 pytestmark = pytest.mark.slow
@@ -194,7 +193,7 @@ def serving(nodes: Nodes, name: str, data: Path, port: int) -> Iterator[subproce
     config = nodes.local.directory / "cluster.toml"
     options = ("--node", name, "--config", config, "--data", data, "--listen", f"127.0.0.1:{port}")
     process = subprocess.Popen(
-        [sys.executable, "-m", "kvnode.cli.main", "serve", *map(str, options)],
+        [*KVNODE, "serve", *map(str, options)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

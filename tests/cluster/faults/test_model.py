@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(3_600)
 
 QUICK_SEED = 867
 QUICK_COLLECTION = 3_000
-SLOW_SEEDS = (15, 48)
+FURTHER_SEEDS = (15, 48)
 
 
 def check(runner, steps, folder, name):
@@ -57,22 +57,16 @@ def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fixed", SLOW_SEEDS)
-def test_further_fixed_seeds_agree_with_the_model(tmp_path, fixed):
-    runner = Runner()
-    check(
-        runner, runner.steps_of(fixed, collection_max=QUICK_COLLECTION), tmp_path, f"seed {fixed}"
-    )
-
-
-@pytest.mark.slow
+@pytest.mark.skipif(not is_soak(), reason="more seeds run in `python -m tests.soak model`")
 def test_consecutive_seeds_agree_with_the_model(tmp_path, seed):
-    """One seed in CI. In the soak, fresh seeds for half an hour, the odd ones with users."""
-    runner, deadline = Runner(shrink_s=600), time.monotonic() + lasting(0, soak_s=1_800)
+    """Two fixed seeds, then fresh seeds for half an hour, the odd ones with users."""
+    runner = Runner(shrink_s=600)
+    for fixed in FURTHER_SEEDS:
+        steps = runner.steps_of(fixed, collection_max=QUICK_COLLECTION)
+        check(runner, steps, tmp_path, f"seed {fixed}")
+    deadline = time.monotonic() + lasting(0, soak_s=1_800)
     for number in itertools.count(seed):
-        steps = runner.steps_of(
-            number, rounds=2 if is_soak() else 1, users=is_soak() and number % 2 == 1
-        )
+        steps = runner.steps_of(number, rounds=2, users=number % 2 == 1)
         check(runner, steps, tmp_path, f"seed {number}")
         if time.monotonic() >= deadline:
             break

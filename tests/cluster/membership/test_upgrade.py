@@ -30,6 +30,9 @@ from tests.support.processes.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, f
 from tests.support.processes.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.processes.upgrade_client import KEYS
 
+pytestmark = pytest.mark.slow
+
+
 CARTS = '\n[keyspace.carts]\nresolve = "siblings"\n'
 MAKE_FIRST_KEY = """
 from pathlib import Path
@@ -147,9 +150,7 @@ def make_files(directory: Path) -> Path:
     return directory
 
 
-@pytest.mark.parametrize(
-    "name", [*(pytest.param(name, marks=pytest.mark.slow) for name in ("0.1.0", "0.2.0")), "0.3.0"]
-)
+@pytest.mark.parametrize("name", RELEASES)
 def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
     name: str, released: Released, trees: Trees, tmp_path: Path
 ) -> None:
@@ -175,7 +176,6 @@ def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
 # ---- 0.1.0 --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees: Trees) -> None:
     nodes = released("0.1.0")
     directory = nodes.local.directory
@@ -204,7 +204,6 @@ def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees
         upgrade_client.check_values(db)
 
 
-@pytest.mark.slow
 def test_collections_wait_for_a_node_newer_than_0_1_0(released: Released) -> None:
     """A node of 0.1.0 stores the entries that it is sent, and keeps them apart from plain keys."""
     nodes = released("0.1.0")
@@ -225,7 +224,6 @@ def test_collections_wait_for_a_node_newer_than_0_1_0(released: Released) -> Non
         assert db.get_many(["k", *KEYS]) == [b"plain", *[None] * len(KEYS)]
 
 
-@pytest.mark.slow
 def test_listings_wait_for_a_quorum_of_nodes_newer_than_0_1_0(released: Released) -> None:
     nodes = released("0.1.0")
     with nodes.client() as db:
@@ -240,7 +238,6 @@ def test_listings_wait_for_a_quorum_of_nodes_newer_than_0_1_0(released: Released
 # ---- 0.2.0 --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_listings_are_complete_with_replicas_and_coordinators_of_0_2_0(released: Released) -> None:
     nodes = released("0.2.0")
     names = [b"room%d" % number for number in range(20)]
@@ -279,7 +276,6 @@ with kvclient.Client(sys.argv[1], timeout=60) as db:
 """
 
 
-@pytest.mark.slow
 def test_typed_keys_wait_for_all_nodes_and_are_never_values_for_0_2_0(
     released: Released, trees: Trees, tmp_path: Path
 ) -> None:
@@ -315,7 +311,6 @@ def test_typed_keys_wait_for_all_nodes_and_are_never_values_for_0_2_0(
     assert_no_node_crashed(nodes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["0.2.0", "0.3.0"])
 def test_a_backup_and_exports_of_a_release_restore_into_a_new_cluster(
     name: str, released: Released, trees: Trees, cluster: Callable[..., Nodes], tmp_path: Path
@@ -349,7 +344,6 @@ def test_a_backup_and_exports_of_a_release_restore_into_a_new_cluster(
     run_today(imported, "verify", files)
 
 
-@pytest.mark.slow
 def test_membership_changes_work_before_during_and_after_an_upgrade_from_0_2_0(
     released: Released, trees: Trees
 ) -> None:
@@ -374,7 +368,6 @@ def test_membership_changes_work_before_during_and_after_an_upgrade_from_0_2_0(
     assert_no_node_crashed(nodes, ("n1", "n2", "n3"))
 
 
-@pytest.mark.slow
 def test_certificates_and_users_of_0_2_0_keep_working(released: Released, trees: Trees) -> None:
     old, nodes = trees("0.2.0"), released("0.2.0", start=False)
     directory = nodes.local.directory
@@ -410,7 +403,6 @@ with kvclient.Client(sys.argv[1], tls=sys.argv[2], user="admin", timeout=20) as 
     assert_no_node_crashed(nodes)
 
 
-@pytest.mark.slow
 def test_conditional_calls_wait_for_the_upgrade_and_then_rule_out_a_downgrade(
     released: Released, trees: Trees
 ) -> None:
@@ -487,7 +479,6 @@ def upgrade_with_missed_writes(nodes: Nodes, name: str, db: kvclient.Client) -> 
     return missed
 
 
-@pytest.mark.slow
 def test_an_upgrade_in_ascending_order_repairs_a_large_collection_at_every_step(large) -> None:
     nodes, db, entries = large
     for name in ("n1", "n2", "n3"):
@@ -501,7 +492,6 @@ def test_an_upgrade_in_ascending_order_repairs_a_large_collection_at_every_step(
     "kvnode.core.antientropy.legacy_guard._FATAL_PAGE",
     "kvnode.core.antientropy.legacy_guard._PAGE_KEYS",
 )
-@pytest.mark.slow
 def test_an_upgraded_node_does_not_let_0_2_0_nodes_crash_on_a_large_collection(large) -> None:
     """Kubernetes upgrades in this order, from the highest number down."""
     nodes, db, entries = large
@@ -520,7 +510,6 @@ def test_an_upgraded_node_does_not_let_0_2_0_nodes_crash_on_a_large_collection(l
     assert dict(db.collection("large").range(r=3)) == entries
 
 
-@pytest.mark.slow
 def test_cursors_work_on_every_node_before_during_and_after_an_upgrade(released: Released) -> None:
     nodes = released("0.2.0")
     keys = [b"k%d" % number for number in range(12)]
@@ -562,7 +551,6 @@ with kvclient.Client(seeds, timeout=60) as db, RespClient(address) as redis:
 """
 
 
-@pytest.mark.slow
 def test_flush_waits_for_the_upgrade_and_then_works_with_clients_of_0_2_0(
     released: Released, trees: Trees
 ) -> None:
@@ -658,7 +646,6 @@ def working_redis_clients(workers: dict[str, RedisWorker]) -> Iterator[None]:
         job.result()
 
 
-@pytest.mark.slow
 def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_after_it(
     released: Released,
 ) -> None:
@@ -691,7 +678,6 @@ def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_af
     assert_no_node_crashed(nodes)
 
 
-@pytest.mark.slow
 def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
     released: Released, tmp_path: Path
 ) -> None:

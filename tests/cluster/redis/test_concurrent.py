@@ -17,14 +17,11 @@ from tests.differential.wire import Connection, Reply, redis_server
 from tests.support.measurements import report_measurements
 from tests.support.scale import scaled
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(3_600),
-    pytest.mark.skipif(
-        shutil.which("redis-server") is None,
-        reason="needs redis-server: apt-get install redis-server",
-    ),
-]
+needs_redis = pytest.mark.skipif(
+    shutil.which("redis-server") is None,
+    reason="needs redis-server: apt-get install redis-server",
+)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600), needs_redis]
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)

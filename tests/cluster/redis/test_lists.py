@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import NO_SUSPICION, until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_000)]
@@ -36,13 +36,9 @@ exchange_grace_ms = 300
 
 
 @pytest.fixture(scope="module")
-def _shared(tmp_path_factory):
+def _shared(module_cluster):
     settings = f"{NO_SUSPICION}pop_in_doubt_ms = {1_000 * IN_DOUBT_S}\n"
-    nodes = Nodes(tmp_path_factory.mktemp("lists") / "cluster", 3, settings=settings)
-    try:
-        yield nodes
-    finally:
-        nodes.close()
+    return module_cluster(3, settings=settings, start=False)
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Unmodified programs that are built on Redis's data types run on three nodes.
 
-The Celery and rq programs are those of docs/redis/recipes.md. test_manual_examples.py runs
-Flask-Limiter as docs/redis/recipes.md shows it, and tests/soak/celery_kills.py kills nodes.
+The Celery and rq programs are those of docs/redis/recipes.md. tests/cluster/manual runs
+Flask-Limiter as that page shows it, and tests/soak/celery_kills.py kills nodes.
 """
 
 from __future__ import annotations

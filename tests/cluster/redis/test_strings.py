@@ -8,23 +8,17 @@ import pytest
 
 from kvproto.parts import MANIFEST_MARK
 from tests.support.clients.resp import Error, RespClient
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import NO_SUSPICION, until
 
 pytestmark = pytest.mark.slow
 WITHOUT_EFFECT = ("TRYAGAIN", "NOREPLICAS")
 
 
 @pytest.fixture(scope="module")
-def four(tmp_path_factory):
+def four(module_cluster):
     """Provide four nodes, so that one is a fallback node for each key. The last test kills n4."""
     settings = NO_SUSPICION + "timeout_ms = 30000\n"
-    nodes = Nodes(tmp_path_factory.mktemp("four") / "cluster", 4, settings=settings)
-    try:
-        nodes.start()
-        nodes.wait_linked()
-        yield nodes
-    finally:
-        nodes.close()
+    return module_cluster(4, settings=settings)
 
 
 def call(nodes, name, *commands):

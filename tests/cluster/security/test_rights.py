@@ -6,7 +6,7 @@ import os
 import random
 import socket
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import pytest
@@ -35,13 +35,13 @@ USERS = {
 
 
 @pytest.fixture(scope="module")
-def secured() -> Iterator[Cluster]:
-    with Cluster(3, links=False, is_secured=True) as cluster, cluster.client(timeout=30) as db:
+def secured(secured: Cluster) -> Cluster:
+    with secured.client(timeout=30) as db:
         db.create_keyspace("vault")
         for name, rights in USERS.items():
             db.create_user(name, password=PASSWORD, rights=rights)
         wait_for_topology(db)
-        yield cluster
+    return secured
 
 
 def run_as(cluster: Cluster, user: str, command: Sequence[str]) -> tuple[int, str]:

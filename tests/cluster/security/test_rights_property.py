@@ -841,12 +841,6 @@ def grant_random_rights(db: Any, rng: random.Random, *also: tuple[str, str, byte
     return model
 
 
-@pytest.fixture
-def secured() -> Iterator[Cluster]:
-    with Cluster(3, links=False, is_secured=True) as cluster:
-        yield cluster
-
-
 def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
     rng = random.Random(seeds.derive(seeds.run_seed(), "rights"))
     with secured.client(timeout=30) as db:

@@ -8,7 +8,6 @@ import json
 import socket
 import ssl
 import subprocess
-from collections.abc import Iterator
 from contextlib import ExitStack
 
 import grpc
@@ -28,13 +27,6 @@ from tests.support.processes.commands import certs
 from tests.support.processes.nodes import until
 
 PATIENT_S = 20.0
-
-
-@pytest.fixture(scope="module")
-def secured() -> Iterator[Cluster]:
-    """Provide three nodes with TLS enabled."""
-    with Cluster(3, links=False, is_secured=True) as cluster:
-        yield cluster
 
 
 def test_client_and_cli_need_only_the_certificate_directory(secured):

@@ -28,10 +28,8 @@ from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
 from tests.support.processes.commands import certs
 from tests.support.processes.growth import MEMORY_BOUND, THREADS_BOUND, growth_of
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux", reason="reads a node's memory from /proc"),
-]
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads a node's memory from /proc")
+pytestmark = [pytest.mark.slow, needs_linux]
 
 PATIENT_S = 60.0
 PASSWORD = "the right password"

@@ -8,7 +8,7 @@ import subprocess
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -28,9 +28,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def secured() -> Iterator[Cluster]:
+def secured(secured: Cluster) -> Cluster:
     """Provide three secured nodes with a second keyspace and several users."""
-    with Cluster(3, links=False, is_secured=True) as cluster, cluster.client() as db:
+    with secured.client() as db:
         db.create_keyspace("carts")
         db.put("user:1", b"ada")
         db.keyspace("carts").put("cart:1", b"milk")
@@ -45,7 +45,7 @@ def secured() -> Iterator[Cluster]:
         )
         db.create_user("idle", password="i")
         wait_for_topology(db)
-        yield cluster
+    return secured
 
 
 def client(cluster: Cluster, user: str, password: str) -> kvclient.Client:

@@ -15,6 +15,9 @@ from tests.support import measurements
 from tests.support.processes.outages import NO_SUSPICION, Recovery, rig_for
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.slow
+
+
 ENTRIES = scaled(5_000, soak=200_000)
 MISSED = 50
 

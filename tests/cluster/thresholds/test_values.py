@@ -4,8 +4,6 @@
 from __future__ import annotations
 
 import random
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -24,10 +22,13 @@ from kvnode.storage.chunks import CHUNK_BYTES
 from kvnode.storage.rocks import BLOB_BYTES
 from kvproto import http2, parts
 from kvproto.large import LARGE_BYTES
-from tests.support.processes.nodes import environment
+from tests.support.processes.commands import run
 from tests.support.processes.outages import BRISK, VICTIM, Recovery, Rig, rig_for
 from tests.support.scale import scaled
 from tests.support.stores import chunks_held, chunks_needed, opened
+
+pytestmark = pytest.mark.slow
+
 
 LIMITS = Limits()
 BOUNDARIES = {
@@ -49,16 +50,6 @@ SIZES = sorted(
     {0, 1, LIMITS.value_bytes - 1, LIMITS.value_bytes}
     | {size + step for size in BOUNDARIES for step in (-RECORD_OVERHEAD, -1, 0, 1)}
 )
-SLOW = pytest.mark.slow
-
-
-def kvnode(rig: Rig, *words: str | Path) -> None:
-    """Run a command against the cluster, and require that it succeeds."""
-    command = [sys.executable, "-m", "kvnode.cli.main", *words, "--seeds", rig.cluster.seeds]
-    done = subprocess.run(
-        command, capture_output=True, text=True, env=environment(), timeout=200, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def check_chunks(rig: Rig) -> None:
@@ -86,15 +77,7 @@ def check_chunks(rig: Rig) -> None:
     "kvproto.http2.FRAME_BYTES_MAX",
     "kvproto.large.LARGE_BYTES",
 )
-@pytest.mark.parametrize(
-    "recovery",
-    [
-        Recovery.HINTS,
-        pytest.param(Recovery.ANTI_ENTROPY, marks=SLOW),
-        pytest.param(Recovery.WIPE, marks=SLOW),
-    ],
-    ids=lambda recovery: recovery.value,
-)
+@pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
 def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: Recovery) -> None:
     chance = random.Random(1)
     with rig_for(tmp_path, recovery) as rig:
@@ -133,7 +116,6 @@ def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: R
     "kvnode.runtime.disk.staging.STAGED_FROM",
     "kvnode.storage.chunks.CHUNK_BYTES",
 )
-@SLOW
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
 def test_a_backlog_larger_than_the_outbox_reaches_a_restarted_node(
@@ -168,7 +150,6 @@ def test_a_backlog_larger_than_the_outbox_reaches_a_restarted_node(
     "kvnode.cli.exports.importing._ROWS",
     "kvproto.parts.PART_BYTES",
 )
-@SLOW
 @pytest.mark.timeout(400)
 def test_files_in_parts_imports_and_backups_reach_a_restarted_node(tmp_path: Path) -> None:
     chance = random.Random(3)
@@ -189,10 +170,10 @@ def test_files_in_parts_imports_and_backups_reach_a_restarted_node(tmp_path: Pat
 
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY) as rig:
         with rig.outage():
-            kvnode(rig, "load", tmp_path / "files")
-            kvnode(rig, "import", tmp_path / "rows.csv")
-            kvnode(rig, "backup", backups)
-            kvnode(rig, "restore", backups, "--keyspace", "default", "--into", "copy")
+            run(rig.cluster, "load", tmp_path / "files")
+            run(rig.cluster, "import", tmp_path / "rows.csv")
+            run(rig.cluster, "backup", backups)
+            run(rig.cluster, "restore", backups, "--keyspace", "default", "--into", "copy")
         sizes = [path.stat().st_size for path in backups.rglob("*") if path.is_file()]
         assert sum(size > segments.SEGMENT_LEAST // 4 for size in sizes) > 1, "only one segment"
 

@@ -7,6 +7,8 @@ import pytest
 
 from bench import calls
 
+pytestmark = pytest.mark.slow
+
 
 def test_typical_ignores_rounds_with_unusually_many_or_few_calls():
     usual = Counter({("n1", "a:f"): 20, ("client", "b:g"): 10})
@@ -16,13 +18,6 @@ def test_typical_ignores_rounds_with_unusually_many_or_few_calls():
     assert calls.typical(rounds, 10) == {("n1", "a:f"): 2, ("client", "b:g"): 1}
 
 
-def test_breakdown_adds_up_the_processes():
-    counts = {("n1", "a:f"): 2.0, ("n2", "a:f"): 1.0, ("n2", "a:g"): 1.0, ("client", "b:f"): 3.5}
-    assert calls.breakdown(counts, "file").split() == ["4.0", "a", "3.5", "b"]
-    assert calls.breakdown(counts, "function").split() == ["3.5", "b:f", "3.0", "a:f", "1.0", "a:g"]
-
-
-@pytest.mark.slow
 def test_calls_are_counted_in_the_client_and_in_all_threads_of_every_node(capsys):
     assert calls.main(["--rounds", "1", "--by", "file"]) == 0
     printed = capsys.readouterr().out

@@ -3,29 +3,27 @@
 A cluster test starts about ten processes, nodes and commands, and each one would spend most of its
 startup CPU time on the same imports.
 
-The `kvnode` command, in any spelling, and its wrappers in `_WRAPPERS` are forked, provided that
-they have no terminal and that the environment variables which Python itself reads match the
-server's. Other processes start normally. So do all processes in a soak, and on systems other than
-Linux, which lack subreapers.
+The `kvnode` command, in any spelling, its wrappers in `_WRAPPERS` and the programs of releases.py
+are forked, provided that they have no terminal and that the environment variables which Python
+itself reads match the server's. Other processes start normally. So do all processes in a soak, and
+on systems other than Linux, which lack subreapers. Each release, and each set of lowered constants,
+has its own server, which starts on first use.
 
 Invariants:
 - A forked process is a child of the test process, and has the requested streams, environment,
   working directory and session.
 - A forked process can restart itself from its own command line.
 
-Normal startup is covered by tests/cluster/cli/test_serve.py, test_command.py and test_readme.py, in
-which commands start the nodes.
+Normal startup is covered by tests/cluster/cli/test_command.py and
+tests/cluster/manual/test_readme.py, in which commands start the nodes.
 """
 
 from __future__ import annotations
 
 import ctypes
-import gc
-import importlib
 import inspect
 import json
 import os
-import runpy
 import socket
 import subprocess
 import sys
@@ -33,14 +31,18 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from kvclient.testing.process import command_found
+from tests.support.processes import forkserver_main, lowered_node
+from tests.support.processes.forkserver_main import REQUEST_BYTES
+from tests.support.processes.nodes import environment
+from tests.support.processes.releases import TODAY, tree_of
 from tests.support.scale import is_soak
 
 _WRAPPERS = (
     "tests.support.processes.buggy_node",
     "tests.support.processes.journaled",
+    "tests.support.processes.lowered_node",
     "tests.support.processes.tripwire",
 )
 _COMMANDS = {
@@ -48,21 +50,9 @@ _COMMANDS = {
     command_found(): "kvnode",
     **{(sys.executable, "-m", module): module for module in _WRAPPERS},
 }
-_IMPORTED = (
-    "kvclient",
-    "kvnode.cli.admin_rpc",
-    "kvnode.cli.cluster.serve",
-    "kvnode.cli.dispatch",
-    "kvnode.cli.terminal",
-    "kvnode.runtime.admin.http",
-    "kvnode.runtime.admin.readiness",
-    "kvnode.lifecycle.serve",
-    "kvnode.lifecycle.server",
-    "uvloop",
-)
 _READ_BY_PYTHON = ("PYTHON", "LANG", "LC_", "LD_")
 _SET_CHILD_SUBREAPER = 36
-_REQUEST_BYTES = 1 << 20
+_MOST_SERVERS = 5
 _EXECUTE = inspect.signature(subprocess.Popen._execute_child)  # type: ignore[attr-defined]
 
 
@@ -71,6 +61,8 @@ def words_of(args: object) -> list[str] | None:
     if not isinstance(args, (list, tuple)):
         return None
     called = [os.fspath(each) for each in args]
+    if tree_of(called) is not None:
+        return called[1:]
     for command, name in _COMMANDS.items():
         if (*called[: len(command)],) == command:
             return [name, *called[len(command) :]]
@@ -84,38 +76,34 @@ def _for_python(variables: Mapping[str, str]) -> dict[str, str]:
 class ForkServer:
     """The fork server's process, and the socket that connects to it."""
 
-    def __init__(self) -> None:
+    def __init__(self, tree: Path, variables: Mapping[str, str]) -> None:
         self._line, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in (self._line, theirs):
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _REQUEST_BYTES)
-        path = os.pathsep.join(str(Path(entry).resolve()) for entry in sys.path if entry)
-        self.variables = {**os.environ, "PYTHONPATH": path}
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES)
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.processes.forkserver", str(theirs.fileno())],
+                [sys.executable, "-m", forkserver_main.__name__, str(theirs.fileno()), str(tree)],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,  # Only the test process should get Ctrl-C.
                 pass_fds=[theirs.fileno()],
-                env=self.variables,
+                env=variables,
             )
-        self._lock = threading.Lock()
 
     def fork(self, request: Mapping[str, object], streams: Sequence[int]) -> int:
         """Start a process as a child of this process, and return its pid."""
         prctl = ctypes.CDLL(None, use_errno=True).prctl
-        with self._lock:
-            # Adopt orphans only during this call. The fork's parent exits before the reply.
-            assert prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0
-            try:
-                socket.send_fds(self._line, [json.dumps(request).encode()], streams)
-                return int(self._line.recv(32))
-            finally:
-                prctl(_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        # Adopt orphans only during this call. The fork's parent exits before the reply.
+        assert prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0
+        try:
+            socket.send_fds(self._line, [json.dumps(request).encode()], streams)
+            return int(self._line.recv(32))
+        finally:
+            prctl(_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
     def close(self) -> None:
         """Stop the server. The processes that it started keep running."""
         self._line.close()
-        self._process.wait(10)
+        self._process.wait(60)
 
 
 @contextmanager
@@ -124,7 +112,19 @@ def forking() -> Iterator[None]:
     if is_soak() or sys.platform != "linux":
         yield
         return
-    server, usual = ForkServer(), subprocess.Popen
+    usual, ours, lock = subprocess.Popen, environment(), threading.Lock()
+    servers: dict[tuple[Path, str], ForkServer] = {}  # The most recently used one is last.
+
+    def server_for(called: Sequence[str], variables: Mapping[str, str]) -> ForkServer:
+        tree, constants = tree_of(called) or TODAY.path, "{}"
+        if lowered_node.__name__ in called:
+            constants = variables.get(lowered_node.VARIABLE, constants)
+        server = servers.pop((tree, constants), None)
+        server = server or ForkServer(tree, {**ours, lowered_node.VARIABLE: constants})
+        servers[tree, constants] = server
+        if len(servers) > _MOST_SERVERS:
+            servers.pop(next(iter(servers))).close()
+        return server
 
     class Popen(usual):  # type: ignore[misc,valid-type]
         """A `Popen` that uses the fork server where possible."""
@@ -134,18 +134,19 @@ def forking() -> Iterator[None]:
             variables = dict(os.environ if received["env"] is None else received["env"])
             words = words_of(received["args"])
             wanted = [received[name] for name in ("p2cread", "c2pwrite", "errwrite")]
-            streams = [ours if one == -1 else one for ours, one in enumerate(wanted)]
+            streams = [own if one == -1 else one for own, one in enumerate(wanted)]
             is_plain = not (
                 received["preexec_fn"] or received["pass_fds"] or any(map(os.isatty, streams))
             )
-            if words is None or not is_plain or not is_alike(variables, server.variables):
+            if words is None or not is_plain or not is_alike(variables, ours):
                 super()._execute_child(*given)
                 return
             folder = os.fspath(received["cwd"] or Path.cwd())
             called = [os.fspath(each) for each in received["args"]]
             request = {"words": words, "called": called, "variables": variables, "folder": folder}
             request["is_leader"] = received["start_new_session"]
-            self.pid = server.fork(request, streams)
+            with lock:
+                self.pid = server_for(called, variables).fork(request, streams)
             self._child_created = True
             ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
             self._close_pipe_fds(*(received[name] for name in ends))
@@ -155,78 +156,13 @@ def forking() -> Iterator[None]:
         yield
     finally:
         subprocess.Popen = usual  # type: ignore[misc]
-        server.close()
+        for server in servers.values():
+            server.close()
 
 
 def is_alike(variables: Mapping[str, str], ours: Mapping[str, str]) -> bool:
     """Return whether Python would start in the same way in both environments."""
     one, other = _for_python(variables), _for_python(ours)
-    roots = [{*each.pop("PYTHONPATH", "").split(os.pathsep)} for each in (one, other)]
+    paths = [each.pop("PYTHONPATH", "").split(os.pathsep) for each in (one, other)]
+    roots = [{os.path.realpath(entry) for entry in path if entry} for path in paths]
     return one == other and roots[0] <= roots[1]
-
-
-# ---- the fork server's process -------------------------------------------------------------------
-
-
-def _forks(line: socket.socket) -> list[str]:
-    """Serve fork requests. Returns only in a forked process, with its command and arguments.
-
-    Each request forks twice. The intermediate process exits at once, so that the requester adopts
-    the new process.
-    """
-    while True:
-        received, streams, _, _ = socket.recv_fds(line, _REQUEST_BYTES, 3)
-        if not received:
-            sys.exit()
-        pid_reader, pid_writer = os.pipe()
-        between = os.fork()
-        if between == 0:
-            if (pid := os.fork()) == 0:
-                return _become(json.loads(received), streams)
-            os.write(pid_writer, b"%d" % pid)
-            os._exit(0)
-        os.waitpid(between, 0)
-        line.send(os.read(pid_reader, 32))
-        for one in (pid_reader, pid_writer, *streams):
-            os.close(one)
-
-
-def _become(request: dict[str, Any], streams: Sequence[int]) -> list[str]:
-    """Apply the requested session, streams, environment and working directory to this process."""
-    if request["is_leader"]:
-        os.setsid()
-    for number, stream in enumerate(streams):
-        os.dup2(stream, number)
-    sys.stdin = open(0, closefd=False)  # noqa: SIM115
-    sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115
-    sys.stderr = open(2, "w", buffering=1, errors="backslashreplace", closefd=False)  # noqa: SIM115
-    os.closerange(3, 1 + max(int(name) for name in os.listdir("/proc/self/fd")))  # noqa: PTH208
-    os.environ.clear()
-    os.environ.update(request["variables"])
-    os.chdir(request["folder"])
-    words, called = request["words"], request["called"]
-    sys.argv = [*words]
-    sys.orig_argv = called if called[0] == sys.executable else [sys.executable, *called]
-    gc.enable()
-    return words
-
-
-def _imported() -> None:
-    gc.disable()
-    for name in _IMPORTED:
-        importlib.import_module(name)
-    assert len(os.listdir("/proc/self/task")) == 1, "a thread would be missing in each fork"  # noqa: PTH208
-    gc.freeze()
-
-
-def _run(name: str, *words: str) -> int:
-    if name in _WRAPPERS:
-        runpy.run_module(name, run_name="__main__")  # It exits by itself.
-    if words[:1] == ("serve",):
-        importlib.import_module("kvnode.lifecycle.signals").SIGNALS.heed()
-    return int(importlib.import_module("kvnode.cli.main").main(words))
-
-
-if __name__ == "__main__":
-    _imported()
-    sys.exit(_run(*_forks(socket.socket(fileno=int(sys.argv[1])))))

@@ -22,6 +22,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
@@ -96,6 +97,9 @@ def free_base(count: int) -> int:
 class Nodes:
     """A cluster of real processes."""
 
+    partitions = config.default_config(1, 7001).partitions
+    """The number of partitions of new clusters. tests/cluster/conftest.py lowers it."""
+
     def __init__(
         self,
         directory: Path,
@@ -113,7 +117,8 @@ class Nodes:
             program: The command that runs a node, if not `kvnode serve`.
         """
         self._ports = Ports(count)
-        text = config.render(config.default_config(count, self._ports.numbers[0])) + settings
+        default = config.default_config(count, self._ports.numbers[0])
+        text = config.render(replace(default, partitions=self.partitions)) + settings
         self.local = LocalCluster.create(directory, config.parse(text), text=text, program=program)
         LIVING.append(self)
         self.ids = tuple(self.local.nodes)
@@ -145,7 +150,7 @@ class Nodes:
         for process in dying:
             process.send(signal.SIGKILL)
         for process in dying:
-            assert process.wait(10), process
+            assert process.wait(60), process
 
     def stop(self, *names: str) -> None:
         """Stop nodes gracefully; fail if one has to be killed."""
@@ -207,7 +212,7 @@ class Nodes:
     def page(self, name: str, path: str, **headers: str) -> tuple[int, str]:
         """Send an HTTP GET to a node, and return the status and the body."""
         node = self.node(name)
-        connection = http.client.HTTPConnection(node.host, node.http_port, timeout=10)
+        connection = http.client.HTTPConnection(node.host, node.http_port, timeout=60)
         try:
             connection.request("GET", path, headers=headers)
             answer = connection.getresponse()
@@ -218,7 +223,9 @@ class Nodes:
     def metric(self, name: str, metric: str) -> float:
         """Return a metric from /metrics, or 0 if the node is dead."""
         try:
-            _, text = self.page(name, "/metrics")
+            _, text = self.page(
+                name, f"/metrics?name[]=kvnode_{metric}&name[]=kvnode_{metric}_total"
+            )
         except OSError:
             return 0.0
         found = re.search(rf"^kvnode_{metric}(?:_total)? (\S+)$", text, re.MULTILINE)

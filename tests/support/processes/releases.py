@@ -10,6 +10,7 @@ import io
 import subprocess
 import sys
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -70,6 +71,14 @@ class Tree(NamedTuple):
 
 
 TODAY = Tree(ROOT)
+
+
+def tree_of(command: Sequence[str]) -> Path | None:
+    """Return the source directory of a command line from `Tree`, and None for any other."""
+    match command:
+        case [sys.executable, "-c", code, path, *_] if code.startswith(_USE_TREE):
+            return Path(path)
+    return None
 
 
 def unpack(release: Release, directory: Path) -> Tree:

@@ -169,7 +169,7 @@ def work(db, prefix):
     is_over = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.read(), is_over.set()), daemon=True).start()
     turn = 0
-    while not is_over.wait(0.005):
+    while not is_over.wait(0.03):
         turn += 1
         key, value = f"{prefix}{turn % 50}", b"%d" % turn
         db.put(key, value)
