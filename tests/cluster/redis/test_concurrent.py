@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import random
 import shutil
 from contextlib import ExitStack, closing
 from itertools import islice
@@ -16,6 +18,7 @@ from tests.differential.family import Case
 from tests.differential.wire import Connection, Reply, redis_server
 from tests.support.measurements import report_measurements
 from tests.support.scale import scaled
+from tests.support.seeds import derive, run_seed
 
 needs_redis = pytest.mark.skipif(
     shutil.which("redis-server") is None,
@@ -25,9 +28,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600), needs_redis]
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_concurrent_commands_get_results_that_redis_could_give(scenario, tmp_path, rng):
-    number = scaled(len(Rounds.SUBJECTS) if scenario == "three" else 40, soak=1_000)
-    trial = run(scenario, Rounds(rng), number, tmp_path)
+def test_concurrent_commands_get_results_that_redis_could_give(scenario, tmp_path):
+    """The scenarios play consecutive parts of one sequence, so together they meet every subject."""
+    # Each of four scenarios plays a quarter. The number is even, because "joining" halves it.
+    number = scaled(2 * math.ceil(len(Rounds.SUBJECTS) / 8), soak=1_000)
+    # "restarted" comes last and is not counted on, because it can play fewer rounds than requested.
+    part = sorted(SCENARIOS, key=lambda name: name == "restarted").index(scenario)
+    rounds = Rounds(random.Random(derive(run_seed(), "concurrent rounds")))
+    trial = run(scenario, islice(rounds, part * number, None), number, tmp_path)
     report_measurements(f"concurrent rounds, {scenario}", **trial.counts)
     assert not trial.reports, "\n".join(trial.reports[:5])
     assert trial.counts["exact"] >= 0.8 * trial.counts.total()
