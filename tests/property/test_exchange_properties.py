@@ -28,6 +28,23 @@ history = st.lists(write, max_size=25)
 LETTERS = {1: "a", 2: "b", 3: "c"}
 
 
+def converge(cluster: Cluster, *, within_s: int) -> None:
+    """Run exchanges until all replicas are proven, idle and equal, or the time is over."""
+
+    def state(host):
+        clocks = [host.replica.node_clock.report(Partition(each)) for each in (0, 1)]
+        return clocks, [host.record(key) for key in KEYS]
+
+    def is_done(host):
+        work = host.background.convergence()
+        return not (work.unproven or work.in_flight) and state(host) == state(cluster[1])
+
+    for _ in range(within_s // 4):
+        run(cluster, 4)
+        if all(map(is_done, cluster.hosts.values())):
+            return
+
+
 def play(cluster: Cluster, events: list[tuple[StorageKey, int, set[int], int]]) -> list[Dot]:
     """Apply the client writes, and return their dots in order."""
     counters: dict[tuple[int, int], int] = {}
@@ -64,7 +81,7 @@ def test_replicas_converge_and_then_need_no_more_repairs(
     play(cluster, events[:half])
     for a, b in ((1, 2), (1, 3), (2, 3)):
         cluster.connect(a, b)
-    run(cluster, 200)
+    converge(cluster, within_s=200)
     one, two, three = (cluster[number] for number in (1, 2, 3))
     joined = {key: one.record(key) for key in KEYS}
     for host in (two, three):
@@ -95,7 +112,7 @@ def test_replica_that_lost_a_partition_recovers_it_without_data_loss(
     lose(cluster[loser], 0)
     for a, b in ((1, 2), (1, 3), (2, 3)):
         cluster.connect(a, b)
-    run(cluster, 120)
+    converge(cluster, within_s=120)
     assert all(host.replica.proofs.is_whole for host in cluster.hosts.values())
     for key, expected in before.items():
         for host in cluster.hosts.values():

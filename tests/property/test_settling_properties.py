@@ -24,14 +24,14 @@ from dataclasses import dataclass, field
 import pytest
 
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, Record, covers, find, join
+from kvnode.core.versions.dvvset import Dot, Record, covers, find
 from kvnode.core.versions.merge import prune
 from kvnode.core.versions.resolve import SettlementDecision, settle
-from tests.sim.owners import Owners, Sent
+from tests.support.core.version_histories import OWNERS, LossyWrites
 from tests.support.scale import scaled
 
 HISTORIES = scaled(1_000, soak=100_000)
-OWNERS, W, CLIENTS, SETTLERS = 3, 2, 2, 2
+W, CLIENTS, SETTLERS = 2, 2, 2
 
 
 @dataclass(frozen=True)
@@ -62,36 +62,33 @@ class History:
         self._rng = random.Random(seed)
         self._safeguards = safeguards
         self._restores = restores
-        self._owners = Owners(OWNERS)
+        self._lossy = LossyWrites(self._rng, clients=CLIENTS, reads=0.4, in_time=0.6, late=0.28)
+        self._owners = self._lossy.owners
         self._incarnations = [0] * OWNERS
         self._logs: list[set[Dot]] = [set() for _ in range(OWNERS)]
-        self._late: list[tuple[int, Sent]] = []
         self._frames: list[tuple[str, int, Attempt]] = []
         self._attempts = [Attempt() for _ in range(SETTLERS)]
-        self._seen = [NOTHING_SEEN] * CLIENTS
-        self._written: list[tuple[Sent, Context, int]] = []
         self._before = self._owners.records[:]
-        self._writes = 0
         self.found: Counter[str] = Counter()
         self._cause, self._is_stale = "changed", False
 
     def play(self) -> None:
         """Run the history until repair and settling are complete."""
         for _ in range(self._rng.randint(3, 8)):
-            self._write(self._rng.randrange(CLIENTS))
+            self._lossy.write()
             if self._rng.random() < 0.3:
                 self._before = self._owners.records[:]
             self._quiet(self._rng.randint(0, 40))
         self._quiet(40)
-        while self._late or not self._is_equal():
+        while not self._lossy.has_converged:
             self._quiet(5)
 
     def is_lost(self) -> bool:
         """Return whether an acknowledged value has disappeared without being logged."""
         joined = self._owners.joined(self._owners.numbers)
-        for sent, _, acked in self._written:
+        for sent, _, acked in self._lossy.written:
             dot = sent.version.dot
-            superseded = any(covers(seen, dot) for _, seen, _ in self._written)
+            superseded = any(covers(seen, dot) for _, seen, _ in self._lossy.written)
             logged = any(dot in log for log in self._logs)
             if acked >= W and find(joined, dot) is None and not superseded and not logged:
                 return True
@@ -99,54 +96,16 @@ class History:
 
     def _quiet(self, steps: int) -> None:
         """Run steps other than writes, none of which should change the result of a read."""
-        acts = (self._repair, self._settle, self._deliver, self._restart)
-        previous, held = self._answer(), self._owners.records[:]
+        acts = (self._lossy.repair, self._settle, self._deliver, self._restart)
+        previous, held = self._lossy.winner(), self._owners.records[:]
         self._cause, self._is_stale = "changed", False
         for act in self._rng.choices(acts, (6, 8, 4, 0.3), k=steps):
             act()
             if held != self._owners.records:
-                now, held = self._answer(), self._owners.records[:]
+                now, held = self._lossy.winner(), self._owners.records[:]
                 if previous != now:
                     self.found["stale" if self._is_stale else self._cause] = 1
                 previous = now
-
-    def _answer(self) -> bytes | None:
-        winner = self._owners.answer(self._owners.numbers).winner
-        return None if winner is None else winner.value
-
-    def _write(self, client: int) -> None:
-        rng, owners = self._rng, self._owners
-        if rng.random() < 0.4:
-            read = owners.records[rng.randrange(OWNERS)].context
-            self._seen[client] = join(self._seen[client], read)
-        seen = self._seen[client]
-        self._writes += 1
-        sent = owners.write(
-            rng.randrange(OWNERS),
-            value=b"v%d" % self._writes,
-            stamp=100 + self._writes + rng.randint(-3, 3),
-            write_id=b"%016d" % self._writes,
-            seen=seen,
-            is_explicit=True,
-        )
-        acked = 1
-        for owner in range(OWNERS):
-            if owner != sent.coordinator and rng.random() < 0.6:
-                owners.deliver(sent, owner)
-                acked += 1
-            elif owner != sent.coordinator and rng.random() < 0.7:
-                self._late.append((owner, sent))
-        self._written.append((sent, seen, acked))
-        self._seen[client] = join(seen, Context({}, frozenset((sent.version.dot,))))
-
-    def _repair(self) -> None:
-        rng, owners = self._rng, self._owners
-        if self._late and rng.random() < 0.5:
-            owner, sent = self._late.pop(rng.randrange(len(self._late)))
-            owners.merge(owner, sent.record)
-        else:
-            a, b = rng.sample(range(OWNERS), 2)
-            owners.merge(a, owners.records[b])
 
     def _restart(self) -> None:
         """Restart a replica, sometimes with an older state that the others then repair."""
@@ -168,7 +127,7 @@ class History:
         """Have a settler query one more replica, or act on the reports of all."""
         at = self._rng.randrange(SETTLERS)
         attempt = self._attempts[at]
-        attempt.writes = attempt.writes or self._writes
+        attempt.writes = attempt.writes or len(self._lossy.written)
         missing = [owner for owner in range(OWNERS) if owner not in attempt.reports]
         if missing:
             owner = self._rng.choice(missing)
@@ -213,13 +172,9 @@ class History:
             if left and len(left) < len(held.versions):
                 self._owners.records[owner] = prune(held, losers)
                 self._is_stale |= not is_same
-                if attempt.writes != self._writes:
+                if attempt.writes != len(self._lossy.written):
                     self._cause = "overtaken"
                 self.found["pruned"] = 1
-
-    def _is_equal(self) -> bool:
-        first, *others = self._owners.records
-        return all(record == first for record in others)
 
 
 def outcomes(

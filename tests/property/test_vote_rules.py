@@ -19,101 +19,38 @@ from hypothesis import strategies as st
 
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import (
-    NOTHING_SEEN,
-    Context,
     Record,
     Vote,
-    join,
     with_vote,
 )
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.resolve import Confidence, Decision, decide
-from tests.sim.owners import Owners, Sent
-from tests.support.core.version_histories import OWNERS, histories
+from tests.sim.owners import Owners
+from tests.support.core.version_histories import OWNERS, LossyWrites, histories
 from tests.support.scale import scaled
 
 HISTORIES = scaled(1_500, soak=100_000)
 CLIENTS = 3
-FALLBACK = OWNERS
 MISSING_REPLICA = 9
 
 
-class History:
-    """One random history of writes and repairs."""
-
-    def __init__(self, seed: int, *, fallback_share: float) -> None:
-        self._rng = random.Random(seed)
-        self._fallback_share = fallback_share
-        self._owners = Owners(OWNERS, fallbacks=1)
-        self._late: list[tuple[int, Sent]] = []
-        self._seen = [NOTHING_SEEN] * CLIENTS
-        self._writes = 0
-
-    def play(self) -> bool:
-        """Run the history, and return whether the winner changed without a new write."""
-        for _ in range(self._rng.randint(3, 6)):
-            self._write(self._rng.randrange(CLIENTS))
-            if self._rng.random() < 0.3:
-                self._repair_one_step()
-        winners = {self._winner()}
-        while self._late or not self._is_equal():
-            self._repair_one_step()
-            winners.add(self._winner())
-        return len(winners) > 1
-
-    def _write(self, client: int) -> None:
-        """Optionally read one replica, then write through a replica or a fallback."""
-        rng, owners = self._rng, self._owners
+def winner_changes(rng: random.Random, fallback_share: float) -> bool:
+    """Play one history, and return whether the winner changed without a new write."""
+    history = LossyWrites(rng, clients=CLIENTS, reads=0.3, in_time=0.5, late=0.3)
+    for _ in range(rng.randint(3, 6)):
+        history.write(at_fallback=rng.random() < fallback_share)
         if rng.random() < 0.3:
-            read = owners.records[rng.randrange(OWNERS)].context
-            self._seen[client] = join(self._seen[client], read)
-        self._writes += 1
-        sent = owners.write(
-            FALLBACK if rng.random() < self._fallback_share else rng.randrange(OWNERS),
-            value=b"v%d" % self._writes,
-            stamp=100 + self._writes + rng.randint(-3, 3),
-            write_id=b"%016d" % self._writes,
-            seen=self._seen[client],
-            is_explicit=True,
-        )
-        own = Context({}, frozenset((sent.version.dot,)))
-        self._seen[client] = join(self._seen[client], own)
-        for owner in range(OWNERS):
-            if owner != sent.coordinator:
-                self._send(sent, owner)
-
-    def _send(self, sent: Sent, owner: int) -> None:
-        """Deliver a write in time, or late or as a hint (which casts no vote), or never."""
-        draw = self._rng.random()
-        if draw < 0.5:
-            self._owners.deliver(sent, owner)
-        elif draw < 0.8 or sent.coordinator == FALLBACK:
-            self._late.append((owner, sent))
-
-    def _repair_one_step(self) -> None:
-        rng = self._rng
-        if self._late and rng.random() < 0.5:
-            owner, sent = self._late.pop(rng.randrange(len(self._late)))
-            self._owners.merge(owner, sent.record)
-        else:
-            a, b = rng.sample(range(OWNERS), 2)
-            self._owners.merge(a, self._owners.records[b])
-
-    def _is_equal(self) -> bool:
-        first, *others = self._owners.records[:OWNERS]
-        return all(record == first for record in others)
-
-    def _winner(self) -> bytes | None:
-        numbers = self._owners.numbers
-        merged = self._owners.joined(numbers)
-        decision = decide(merged, owners=numbers, unanswered=0, now_ms=0, resolve=Resolve.MAJORITY)
-        return None if decision.winner is None else decision.winner.value
+            history.repair()
+    winners = {history.winner()}
+    while not history.has_converged:
+        history.repair()
+        winners.add(history.winner())
+    return len(winners) > 1
 
 
 def share_changed(rng: random.Random, *, fallback_share: float) -> float:
     """Return the fraction of histories in which the winner changed."""
-    seeds = (rng.getrandbits(64) for _ in range(HISTORIES))
-    return sum(History(seed, fallback_share=fallback_share).play() for seed in seeds) / HISTORIES
+    return sum(winner_changes(rng, fallback_share) for _ in range(HISTORIES)) / HISTORIES
 
 
 @pytest.mark.slow

@@ -50,10 +50,6 @@ class Owners:
     def __init__(self, n: int, *, fallbacks: int = 0) -> None:
         self.records: list[Record] = [EMPTY] * (n + fallbacks)
         self.numbers = tuple(range(n))
-        self.newest_accepted: dict[int, Version] = {}
-        """The newest version that each replica ever accepted, for rules that kvnode does not
-        use.
-        """
         self._counters = [0] * (n + fallbacks)
 
     def write(
@@ -81,14 +77,12 @@ class Owners:
             )
             mine = put(mine, version, seen=seen)
         self._hold(coordinator, with_vote(mine, Vote(coordinator, version.dot)))
-        self.note(coordinator, version)
         return Sent(coordinator, version, self.records[coordinator])
 
     def deliver(self, sent: Sent, owner: int) -> Record:
         """Make a replica accept a write and vote for it, and return its new record."""
         state = accept(self.records[owner], sent.record, sent.version.dot)
         self._hold(owner, with_vote(state, Vote(owner, sent.version.dot)))
-        self.note(owner, sent.version)
         return self.records[owner]
 
     def merge(self, owner: int, state: Record) -> None:
@@ -111,9 +105,3 @@ class Owners:
     def _hold(self, owner: int, record: Record) -> None:
         check(record)
         self.records[owner] = record
-
-    def note(self, owner: int, version: Version) -> None:
-        """Track the newest version that a replica has received as a write."""
-        newest = self.newest_accepted.get(owner)
-        if newest is None or (newest.timestamp, newest.dot) < (version.timestamp, version.dot):
-            self.newest_accepted[owner] = version

@@ -28,11 +28,18 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "read": (
         "core/quorum/read", "core/quorum/replies", "core/antientropy/repair", "core/quorum/explain",
-        "core/quorum/hedging",
+        "core/quorum/hedging", "core/quorum/optimistic_read", "core/quorum/direct",
     ),
     "write": (
         "core/quorum/write_op", "core/quorum/write_coordinator", "core/quorum/replication",
         "core/quorum/write_quorums", "core/quorum/operations",
+    ),
+    "conditional writes": (
+        "core/conditional/acceptor", "core/conditional/apply", "core/conditional/eligibility",
+        "core/conditional/failures", "core/conditional/proposer", "core/conditional/queues",
+        "core/conditional/quorums", "core/conditional/register", "core/conditional/remnants",
+        "core/conditional/round", "core/antientropy/closing", "core/replica/fences",
+        "core/replica/paxos_marks",
     ),
     "hints": (
         "core/handoff/hints", "core/handoff/delivery", "core/handoff/fallback",

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from random import Random
+
 from hypothesis import strategies as st
 
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
+    Context,
+    join,
 )
 from tests.sim.owners import Owners, Sent
 
@@ -53,3 +57,65 @@ def play(history: list[Move]) -> Owners:
 
 
 histories = moves.map(play)
+
+
+class LossyWrites:
+    """Clients' writes that reach each replica in time, late or never, and the repair afterwards."""
+
+    def __init__(
+        self, rng: Random, *, clients: int, reads: float, in_time: float, late: float
+    ) -> None:
+        """Set the chances that a client reads first, and that a message is in time or late."""
+        self.owners = Owners(OWNERS, fallbacks=1)
+        self.written: list[tuple[Sent, Context, int]] = []
+        """Each write, with its client's context and the number of nodes that acknowledged it."""
+        self._rng = rng
+        self._reads, self._in_time, self._late = reads, in_time, late
+        self._seen = [NOTHING_SEEN] * clients
+        self._delayed: list[tuple[int, Sent]] = []
+
+    @property
+    def has_converged(self) -> bool:
+        first, *others = self.owners.records[:OWNERS]
+        return not self._delayed and all(record == first for record in others)
+
+    def winner(self) -> bytes | None:
+        """Return the value that a read of all replicas finds."""
+        winner = self.owners.answer(self.owners.numbers).winner
+        return None if winner is None else winner.value
+
+    def write(self, *, at_fallback: bool = False) -> None:
+        """Let a random client write. A late message or a hint casts no vote."""
+        rng, owners, number = self._rng, self.owners, len(self.written) + 1
+        client = rng.randrange(len(self._seen))
+        seen = self._seen[client]
+        if rng.random() < self._reads:
+            seen = join(seen, owners.records[rng.randrange(OWNERS)].context)
+        sent = owners.write(
+            OWNERS if at_fallback else rng.randrange(OWNERS),
+            value=b"v%d" % number,
+            stamp=100 + number + rng.randint(-3, 3),
+            write_id=b"%016d" % number,
+            seen=seen,
+            is_explicit=True,
+        )
+        acked = 1
+        for owner in (each for each in owners.numbers if each != sent.coordinator):
+            draw = rng.random()
+            if draw < self._in_time:
+                owners.deliver(sent, owner)
+                acked += 1
+            elif draw < self._in_time + self._late or at_fallback:
+                self._delayed.append((owner, sent))
+        self.written.append((sent, seen, acked))
+        self._seen[client] = join(seen, Context({}, frozenset((sent.version.dot,))))
+
+    def repair(self) -> None:
+        """Deliver one late message, or merge one replica's record into another's."""
+        rng, owners = self._rng, self.owners
+        if self._delayed and rng.random() < 0.5:
+            owner, sent = self._delayed.pop(rng.randrange(len(self._delayed)))
+            owners.merge(owner, sent.record)
+        else:
+            one, other = rng.sample(range(OWNERS), 2)
+            owners.merge(one, owners.records[other])
