@@ -544,6 +544,7 @@ def test_a_scan_for_one_keyspace_returns_all_its_records_in_order(engine: Engine
         assert found == expected
 
 
+@pytest.mark.slow
 def test_keys_and_batches_have_no_size_limit(engine: Engine) -> None:
     pairs = [(b"", b"empty key"), *((b"%05d" % number, b"") for number in range(10_000))]
     pairs.append((b"k" * 100_000, b"long key"))
@@ -650,6 +651,7 @@ class _AgainstModel(RuleBasedStateMachine):
         self.machine.discard()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MACHINES)
 def test_random_calls_match_a_dictionary(kind: str, tmp_path: Path) -> None:
     examples, steps = (10, 20) if kind == "rocks" else (25, 40)

@@ -248,6 +248,7 @@ def test_requests_and_replies_arrive_unchanged_and_name_their_sender(network: Ne
     assert network.senders == {SENDER}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [read, read_reply])
 def test_small_messages_of_one_kind_keep_their_order_across_frames(
     network: Network, make: Callable[[int], PeerMessage]
@@ -257,6 +258,7 @@ def test_small_messages_of_one_kind_keep_their_order_across_frames(
     assert max(network.frame_sizes) == Limits().frame_operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [write, read_reply])
 def test_the_largest_record_arrives_whole(
     network: Network, make: Callable[[int, int], Any]
@@ -289,6 +291,7 @@ def test_sending_no_messages_does_nothing(network: Network) -> None:
     assert network.changes == []
 
 
+@pytest.mark.slow
 def test_a_broken_link_is_reported_and_reconnects_without_resending(network: Network) -> None:
     network.break_link()
     network.send(SENDER, RECEIVER, [read(0)])
@@ -308,6 +311,7 @@ INVALID: dict[str, tuple[Callable[[], PeerMessage], type[Exception]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INVALID)
 def test_the_fakes_raise_for_a_message_that_a_real_link_cannot_carry(name: str) -> None:
     make, error = INVALID[name]
@@ -317,6 +321,7 @@ def test_the_fakes_raise_for_a_message_that_a_real_link_cannot_carry(name: str) 
         SimulatedNetwork().deliver([make()])
 
 
+@pytest.mark.slow
 def test_a_real_receiver_drops_the_link_for_a_malformed_frame(real: RealNetwork) -> None:
     real.changes.clear()
     real.send(SENDER, RECEIVER, [INVALID["malformed key"][0]()])
@@ -325,6 +330,7 @@ def test_a_real_receiver_drops_the_link_for_a_malformed_frame(real: RealNetwork)
     assert ids(real.deliver([read(1)])) == [FIRST_ID + 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in INVALID if INVALID[name][1] is not BadFrame])
 def test_a_real_sender_raises_for_a_message_that_it_cannot_carry(
     name: str, real: RealNetwork

@@ -79,6 +79,7 @@ def test_reading_a_wrong_value_counts_as_a_failure(workload: str) -> None:
     assert set(run.tally.faults) == {"wrong value"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workload", ["a", "b", "c", "d", "e", "f", "put", "get"])
 def test_every_workload_reads_only_keys_that_exist(workload: str) -> None:
     store = loaded(Slow(), workload=workload)

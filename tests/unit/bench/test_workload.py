@@ -12,6 +12,8 @@ from kvnode.bench import keys, workload
 from kvnode.bench.workload import SCAN_MAX, WORKLOADS, Job, Step, Work, populations
 from tests.unit.bench.builders import a_job
 
+pytestmark = pytest.mark.slow
+
 STEPS = 4000
 
 
@@ -35,7 +37,6 @@ def loaded(job: Job) -> list[Step]:
     return first(Job(**(job.to_json() | {"is_load": True})), 10**9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_the_same_seed_gives_the_same_operations_byte_for_byte(name: str) -> None:
     assert first(a_job(name)) == first(a_job(name))
@@ -50,7 +51,6 @@ def test_mix_of_operations_matches_the_workloads_shares(name: str) -> None:
     assert found.keys() == WORKLOADS[name].shares.keys()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 @pytest.mark.parametrize("processes", [1, 3])
 def test_every_key_that_is_read_was_loaded_or_inserted_before(name: str, processes: int) -> None:

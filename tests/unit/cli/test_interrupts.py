@@ -13,6 +13,8 @@ from kvnode.cli import dispatch
 from kvnode.cli.commands import COMMANDS
 from tests.unit.cli.builders import environment
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import asyncio, atexit, os, signal, sys, time, types
 

@@ -92,6 +92,7 @@ def test_an_unexpected_exception_in_a_command_is_reported_in_one_line(
     assert output.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_broken_pipe_prints_no_error() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -118,6 +119,7 @@ def closed(stream: str, *words: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_closed_standard_streams_do_not_change_the_exit_status() -> None:
     assert closed(">", "--version").returncode == 0
     done = closed("2>", "stauts")
@@ -125,11 +127,13 @@ def test_closed_standard_streams_do_not_change_the_exit_status() -> None:
     assert closed("<", "--version").stdout.startswith("kvnode ")
 
 
+@pytest.mark.slow
 def test_put_from_a_closed_stdin_fails_instead_of_storing_an_empty_value() -> None:
     done = closed("<", "put", "k", "-", "--seeds", "127.0.0.1:1")
     assert (done.returncode, done.stderr) == (1, "kvnode: no value: standard input is closed\n")
 
 
+@pytest.mark.slow
 def test_an_interrupt_reports_its_outcome_and_exits_with_130() -> None:
     child = subprocess.Popen(
         [*COMMAND, "put", "k", "-", "--seeds", "127.0.0.1:1"],

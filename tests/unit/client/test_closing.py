@@ -27,6 +27,8 @@ from tests.support.fakes.cluster import (
 )
 from tests.support.scale import soak_bound
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -284,7 +286,6 @@ def run_program(program: str) -> tuple[int, str, str]:
     return ended.returncode, ended.stdout, "".join(complaints)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "output"),
     [(FORK, "parent goes on\n"), ("print('left open')", "left open\n"), ("del db", "")],
@@ -294,7 +295,6 @@ def test_a_program_exits_without_warnings(cluster: FakeCluster, body: str, outpu
     assert run_program((PROGRAM + body).format(seeds=cluster.seeds)) == (0, output, "")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("closes", [True, False])
 def test_an_atexit_handler_can_use_the_client(cluster: FakeCluster, closes: bool) -> None:
     """The handler has to resolve host names and connect to nodes that were not used before."""

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 GENERATOR = runpy.run_path(str(Path(__file__).parents[3] / "client" / "generate_sync.py"))
 to_sync, outdated = GENERATOR["to_sync"], GENERATOR["outdated"]
 

@@ -89,6 +89,7 @@ MARKED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", MARKED)
 def test_a_value_that_resembles_a_manifest_is_returned_unchanged(
     db: kvclient.Client, value: bytes

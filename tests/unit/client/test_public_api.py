@@ -17,6 +17,7 @@ from tests.support.processes.releases import RELEASES, unpack
 CLASSES = {name: getattr(kvclient, name) for name in kvclient.__all__}
 
 
+@pytest.mark.slow
 def test_every_call_that_the_latest_release_accepts_is_still_accepted(tmp_path):
     *_, latest = RELEASES.values()
     command = unpack(latest, tmp_path).python(inspect.getsource(client_surface))

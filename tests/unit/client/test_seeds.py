@@ -50,6 +50,7 @@ def test_a_seed_whose_clock_seems_wrong_has_another_node_tell_the_time(
         assert db.put("k", b"v").timestamp >= EPOCH_HLC
 
 
+@pytest.mark.slow
 def test_without_a_node_that_trusts_its_clock_there_is_no_client(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.is_clock_off = True

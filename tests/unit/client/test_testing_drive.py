@@ -6,6 +6,8 @@ import asyncio
 import gc
 from typing import Any
 
+import pytest
+
 from kvclient.testing.checks import check
 from kvclient.testing.drive import drive, read_all
 from kvclient.testing.history import Op, Recorder
@@ -26,6 +28,7 @@ class Watching(Recorder):
         return super().invoke(*what, **more)
 
 
+@pytest.mark.slow
 def test_history_is_frozen_from_garbage_collection_during_the_load(cluster: FakeCluster) -> None:
     before, recorder = gc.get_freeze_count(), Watching()
     load = Load(workloads=("mixed",), seconds=0.1, rate=200, workers=4, seed=1)

@@ -16,6 +16,8 @@ import pytest
 from kvclient.testing.files import KitError
 from kvclient.testing.links import Links
 
+pytestmark = pytest.mark.slow
+
 FLOW = ("n1", "n2")
 
 

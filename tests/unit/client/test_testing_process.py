@@ -13,6 +13,8 @@ import pytest
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, make_folder
 from kvclient.testing.process import NodeProcess, command_found
 
+pytestmark = pytest.mark.slow
+
 SLEEPS = "import os, time; print(os.environ['KVNODE_FAULTS'], flush=True); time.sleep(60)"
 
 

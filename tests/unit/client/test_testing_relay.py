@@ -12,6 +12,8 @@ import pytest
 from kvclient.testing import relay as module
 from kvclient.testing.relay import CONNECTIONS, FLOW_BYTES, Relay, Watch
 
+pytestmark = pytest.mark.slow
+
 TURNS = 2_000
 
 

@@ -32,6 +32,7 @@ def schedule(seed: int, kinds: list[str], *, is_hard: bool = False) -> list[Faul
     )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.integers(), CHOSEN)
 def test_generated_schedule_is_survivable_and_ends_in_time(seed: int, kinds: list[str]) -> None:
     faults = schedule(seed, kinds)
@@ -42,6 +43,7 @@ def test_generated_schedule_is_survivable_and_ends_in_time(seed: int, kinds: lis
     assert len({fault.nodes for fault in faults if fault.kind == "wipe"}) <= 1
 
 
+@pytest.mark.slow
 @given(st.integers(), CHOSEN, st.booleans())
 def test_generated_schedule_is_reproducible_and_round_trips_through_a_file(
     seed: int, kinds: list[str], is_hard: bool
@@ -51,6 +53,7 @@ def test_generated_schedule_is_reproducible_and_round_trips_through_a_file(
     assert parse("\n".join(render(faults)), IDS) == faults
 
 
+@pytest.mark.slow
 @given(st.integers(), CHOSEN)
 def test_at_most_two_changes_overlap_and_on_different_nodes(seed: int, kinds: list[str]) -> None:
     changes = [each for each in schedule(seed, kinds) if each.kind in CHANGES]
@@ -76,6 +79,7 @@ def test_hard_schedule_has_overlapping_faults() -> None:
     assert excess(schedule(1, ["kill", "pause"], is_hard=True), missing=1) is not None
 
 
+@pytest.mark.slow
 @given(st.integers(), st.sampled_from(KINDS))
 def test_generated_fault_names_as_many_nodes_as_its_kind_takes(seed: int, kind: str) -> None:
     for fault in schedule(seed, [kind]):

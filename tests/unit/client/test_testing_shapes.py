@@ -33,6 +33,7 @@ def test_the_isolated_node_reaches_nobody() -> None:
     assert [reaches("isolated", node) for node in IDS] == ["", "345", "245", "235", "234"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from(IDS))))
 def test_a_partition_cuts_both_directions_or_neither(groups: list[list[str]]) -> None:
     cut = flows_cut(IDS, groups)

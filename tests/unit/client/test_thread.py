@@ -12,6 +12,8 @@ import pytest
 
 from kvclient._transport import loop_thread
 
+pytestmark = pytest.mark.slow
+
 
 def test_clients_share_one_thread_which_ends_with_the_last() -> None:
     first, second = loop_thread.acquire(), loop_thread.acquire()

@@ -29,6 +29,8 @@ from tests.support.fakes.memory_engine import MemoryEngine
 from tests.support.stores import flip_bit, newest
 from tests.unit.core.builders import topology
 
+pytestmark = pytest.mark.slow
+
 BORN = config.default_config(4, 7001)
 
 

@@ -67,6 +67,7 @@ async def list_by_client(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         assert [key async for key in rows] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("list_", [list_by_hand, list_by_client])
 async def test_a_page_of_a_listing_is_a_step_of_its_callers_trace(
     list_: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -90,6 +90,7 @@ def literal(name: str, value: str) -> bytes:
 # --- messages -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(spoken, st.lists(st.integers(0, 1 << 20), max_size=20), st.booleans())
 def test_messages_arrive_whole_and_in_order_however_the_bytes_are_split(
     wanted: list[bytes], cuts: list[int], from_client: bool
@@ -104,6 +105,7 @@ def test_messages_arrive_whole_and_in_order_however_the_bytes_are_split(
     assert not speaker.unsent
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=40), max_size=8))
 def test_messages_can_be_received_one_byte_at_a_time(wanted: list[bytes]) -> None:
     client, server = met()
@@ -116,6 +118,7 @@ def test_messages_can_be_received_one_byte_at_a_time(wanted: list[bytes]) -> Non
     assert client.status == Status(Code.OK, "")
 
 
+@pytest.mark.slow
 @given(spoken, st.lists(st.integers(1, 1 << 18), max_size=20))
 def test_message_boundaries_need_not_match_frame_boundaries(
     wanted: list[bytes], cuts: list[int]
@@ -158,6 +161,7 @@ openings = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(spoken, st.integers(0, 70_000), openings)
 def test_sending_fills_but_never_exceeds_the_windows(
     wanted: list[bytes], first: int, steps: list[tuple[str, int]]
@@ -216,6 +220,7 @@ def test_frames_respect_both_sides_maximum_size() -> None:
 plain = st.text(st.characters(min_codepoint=32, max_codepoint=126), max_size=300)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(plain, plain, max_size=8))
 def test_headers_round_trip(headers: dict[str, str]) -> None:
     assert HeaderDecoder().decode(encode_headers(headers)) == headers
@@ -231,6 +236,7 @@ def test_a_password_is_not_logged_at_debug_level(caplog: pytest.LogCaptureFixtur
     assert not caplog.records
 
 
+@pytest.mark.slow
 @given(st.sampled_from(Code), st.text(max_size=http2._DETAILS_CHARS_MAX), st.booleans())
 def test_status_round_trips(code: Code, details: str, has_spoken: bool) -> None:
     client, server = met()
@@ -542,11 +548,13 @@ def hears_or_refuses(connection: Connection, data: bytes) -> None:
     assert len(said(connection)) <= 2 * len(data)  # only acknowledgements of pings and settings
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200), st.booleans())
 def test_random_bytes_are_refused_or_buffered(data: bytes, is_client: bool) -> None:
     hears_or_refuses(met()[is_client], data)
 
 
+@pytest.mark.slow
 @given(st.lists(rubbish, max_size=9), st.booleans())
 def test_random_frames_are_refused_or_ignored(data: list[bytes], is_client: bool) -> None:
     connection = met()[is_client]
@@ -554,6 +562,7 @@ def test_random_frames_are_refused_or_ignored(data: list[bytes], is_client: bool
     connection.send(b"")
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_random_header_block_is_refused_or_decoded(block: bytes) -> None:
     hears_or_refuses(met()[0], frame(Kind.HEADERS, END_HEADERS | END_STREAM, 1, block))

@@ -18,6 +18,7 @@ def said(*messages: bytes) -> bytes:
     return b"".join(MESSAGE_HEAD.pack(0, len(message)) + message for message in messages)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.binary(max_size=20) | st.integers(0, 60_000).map(bytes), max_size=6),
     st.lists(st.integers(0, 40_000), max_size=30),

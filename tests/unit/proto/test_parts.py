@@ -18,6 +18,7 @@ MANIFESTS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.binary() | st.binary().map(parts.MARK.__add__))
 @example(b"")
 @example(Manifest(size=1, part_bytes=1, name=bytes(32)).encoded())
@@ -26,11 +27,13 @@ def test_any_unsplit_value_round_trips(data: bytes) -> None:
     assert parts.split(parts.whole(data)) == data
 
 
+@pytest.mark.slow
 @given(MANIFESTS)
 def test_manifest_round_trips(manifest: Manifest) -> None:
     assert parts.split(manifest.encoded()) == manifest
 
 
+@pytest.mark.slow
 @given(MANIFESTS, st.binary(min_size=1, max_size=40))
 def test_there_is_a_key_for_each_part_and_none_can_be_a_path(
     manifest: Manifest, key: bytes
@@ -49,6 +52,7 @@ def test_different_keys_and_different_values_share_no_part() -> None:
     assert len(set.union(*names)) == 9
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=1), st.integers(0, 2**32 - 1), st.integers(0, 2**63))
 def test_card_round_trips(key: bytes, count: int, lost_ms: int) -> None:
     card = parts.Card(count=count, key=key, lost_ms=lost_ms)

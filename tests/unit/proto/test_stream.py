@@ -230,6 +230,7 @@ async def ended(end: stream.Stream) -> Status:
 # --- with gRPC's own server -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 70_000, MIB, 30 * MIB])
 def test_messages_of_any_size_round_trip_through_a_grpc_server(
     run: Callable[[Act], None], size: int
@@ -311,6 +312,7 @@ def test_unary_call_sent_without_a_response_raises_unanswered(
     run(act)
 
 
+@pytest.mark.slow
 def test_unary_call_times_out(run: Callable[[Act], None]) -> None:
     async def take(end: ServerEnd) -> None:
         await end.read()
@@ -330,6 +332,7 @@ def test_unary_call_times_out(run: Callable[[Act], None]) -> None:
 # --- with gRPC's own client -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 70_000, MIB, 30 * MIB])
 def test_messages_of_any_size_round_trip_from_a_grpc_client(
     run: Callable[[Act], None], size: int
@@ -526,6 +529,7 @@ def test_dial_cancelled_just_as_it_connects_leaves_no_timer(
 # ---- slow and silent peers ----
 
 
+@pytest.mark.slow
 def test_slow_reader_applies_backpressure_to_the_writer(run: Callable[[Act], None]) -> None:
     count, size, written = 1_000, 65_536, 0
 
@@ -549,6 +553,7 @@ def test_slow_reader_applies_backpressure_to_the_writer(run: Callable[[Act], Non
     run(act)
 
 
+@pytest.mark.slow
 def test_unacknowledged_bytes_are_those_that_the_peer_has_not_accepted(
     run: Callable[[Act], None],
 ) -> None:

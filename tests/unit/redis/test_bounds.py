@@ -17,6 +17,8 @@ from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import on_a_node
 from tests.unit.runtime.builders import turns
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 

@@ -5,6 +5,8 @@ import json
 import logging
 from dataclasses import replace
 
+import pytest
+
 from kvnode.core.constants import CHANGES_KNOWN
 from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import ErrorCode, Failure, Outcome
@@ -38,6 +40,7 @@ def test_database_inherits_that_commands_are_not_isolated():
     on_a_node(test, topology(1, keyspaces=[cache]))
 
 
+@pytest.mark.slow
 async def test_failed_select_keeps_the_database(site):
     db = site.connect()
     await db("SET", "a", "0")
@@ -67,6 +70,7 @@ async def test_flushdb_empties_one_database_and_flushall_empties_all(site):
     assert site.node.topology.epoch == epoch + 1
 
 
+@pytest.mark.slow
 async def test_flushes_neither_grow_the_topology_nor_displace_other_changes(site):
     db = site.connect()
     await db("SELECT", 1)

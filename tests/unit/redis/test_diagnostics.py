@@ -19,6 +19,7 @@ def fresh_estimates(monkeypatch):
     monkeypatch.setattr(server, "_KEYSPACE_WAIT_S", 60)
 
 
+@pytest.mark.slow
 @pytest.mark.threshold(
     "kvnode.redis.commands.key_estimates.SAMPLE_KEYS",
     "kvnode.redis.commands.key_estimates.TTL_SAMPLE_KEYS",
@@ -43,6 +44,7 @@ async def test_lookups_count_as_hits_and_misses(site):
     assert b"keyspace_hits:5\r\nkeyspace_misses:6\r\n" in await redis("INFO stats")
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.redis.commands.diagnostics.SAMPLES_MAX")
 @pytest.mark.parametrize(
     "write",

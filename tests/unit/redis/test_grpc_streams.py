@@ -49,6 +49,7 @@ def test_no_command_on_connections_servers_or_channels_counts_as_a_data_command(
     assert allowed.isdisjoint({"WATCH", "PUBLISH", "SSUBSCRIBE", "FLUSHDB", "HELLO", "QUIT"})
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvproto.commands.COMMANDS_MAX")
 @pytest.mark.site(client_bytes=4 << 20)
 async def test_invalid_requests_are_refused_and_the_stream_stays_open(site):

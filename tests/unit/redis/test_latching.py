@@ -31,6 +31,7 @@ async def start(site, *commands):
     return task
 
 
+@pytest.mark.slow
 @pytest.mark.threshold(
     "kvnode.core.latches.requester.PART_LATCHES_MAX",
     "kvnode.redis.execution.latch_modes.LATCHED_MEMBERS_MAX",
@@ -83,6 +84,7 @@ def test_commands_that_wait_too_long_fail_without_any_effect(monkeypatch):
     on_a_node(test)
 
 
+@pytest.mark.slow
 def test_scripts_that_compete_for_undeclared_keys_start_again_and_lose_no_update(monkeypatch):
     monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
     monkeypatch.setattr(scripts, "_RESTART_AFTER_MS", 1)

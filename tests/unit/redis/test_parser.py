@@ -19,6 +19,7 @@ def parse(*reads: bytes, max_bytes: int = 1 << 20) -> list[list[bytes]]:
     return commands
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.binary(max_size=20), min_size=1, max_size=5)), st.integers(1, 40))
 def test_commands_do_not_depend_on_how_the_bytes_are_divided(commands, size) -> None:
     data = b"".join(packed(*command) + b"*0\r\n\r\n" for command in commands)

@@ -41,6 +41,7 @@ class FakePeer:
             self.channels += [each.channel for each in decode_publications(frame)]
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.redis.cluster.relay.CROWDED_BYTES")
 @pytest.mark.parametrize("connections", [1, TOO_MANY])
 async def test_publishers_wait_for_a_slow_peer_and_lose_nothing(site, connections):

@@ -18,6 +18,8 @@ from kvproto.parts import is_card_key
 from tests.unit.core.builders import topology
 from tests.unit.redis.builders import lose_latches, on_a_node
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = {
     "new key": [],
     "deleted counter": ["INCR k", "DEL k"],

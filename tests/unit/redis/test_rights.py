@@ -78,6 +78,7 @@ def note_latches(site, monkeypatch):
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CREATIONS)
 def test_the_least_rights_give_the_same_result_as_all_rights(kind):
     async def test(_, ada, root):
@@ -116,6 +117,7 @@ def test_command_getkeysandflags_reports_the_rights_of_each_key():
     with_users(test)
 
 
+@pytest.mark.slow
 def test_rights_that_concern_no_key_are_known_in_advance():
     async def test(_, ada, root):
         for line in ("FLUSHDB", "FLUSHALL", "SELECT 2"):

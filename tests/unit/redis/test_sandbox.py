@@ -10,6 +10,8 @@ from kvnode.redis.lua import workers
 from tests.unit.redis.builders import PATIENT, fails, on_a_node
 from tests.unit.runtime.builders import until
 
+pytestmark = pytest.mark.slow
+
 ENDLESS = (
     "while true do end",
     "while true do pcall(function() while true do end end) end",

@@ -59,6 +59,7 @@ def test_keys_with_the_same_position_are_returned_together(monkeypatch):
     on_a_node(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefixes", [(b"a:",), (b"a:1", b"c:"), (b"a:", b"a:1"), (b"x", b"y")])
 @pytest.mark.parametrize("is_out_of_time", [False, True])
 def test_user_with_prefix_rights_learns_nothing_about_other_keys(

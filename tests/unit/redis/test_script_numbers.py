@@ -11,6 +11,8 @@ from tests.differential.wire import redis_server
 from tests.support.clients.resp import RespClient
 from tests.unit.redis.builders import on_a_node
 
+pytestmark = pytest.mark.slow
+
 CASES = 400
 EACH = """
 local function shown(is_done, value)

@@ -125,6 +125,7 @@ async def test_writes_before_an_error_stay_and_are_made_once(site):
     assert await redis("GET", "n") == b"3"
 
 
+@pytest.mark.slow
 @pytest.mark.site(**PATIENT)
 async def test_concurrent_scripts_lose_no_update(site):
     await site.connect()("INCRBY", "counter", 0)

@@ -172,6 +172,7 @@ async def test_msetnx_refuses_several_keys(site):
     assert await redis("EXISTS a b") == 0
 
 
+@pytest.mark.slow
 async def test_commands_take_more_keys_than_one_step_has_requests(site):
     redis, keys = site.connect(), [b"%d" % number for number in range(600)]
     assert await redis("MSET", *(each for key in keys for each in (key, key))) == OK

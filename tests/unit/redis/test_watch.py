@@ -63,6 +63,7 @@ async def test_exec_runs_only_if_the_watched_key_is_unchanged(site):
         assert (await redis("MGET", written) == [b"done"]) == runs
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.redis.isolation.watching.COMPARED_MEMBERS", lowered=True)
 def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(monkeypatch):
     monkeypatch.setattr(watching, "COMPARED_MEMBERS", 2)
@@ -118,6 +119,7 @@ def test_a_watch_that_failed_or_outgrew_its_limit_runs_nothing(monkeypatch):
     on_a_node(test, **PATIENT)
 
 
+@pytest.mark.slow
 def test_concurrent_transactions_and_scripts_lose_no_update():
     async def increment(redis, keys):
         while True:

@@ -219,6 +219,7 @@ def highest_file() -> int:
     return max(int(file.name) for file in Path("/dev/fd").iterdir())
 
 
+@pytest.mark.slow
 async def test_burst_of_relayed_connections_stays_within_the_file_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from struct import pack
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -32,6 +33,7 @@ def feed(take, data: bytes, cuts: list[int]) -> bytes:
     return rest
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 60), max_size=4), st.integers(0, 54), CUTS, CUTS, st.booleans())
 def test_only_the_unfinished_message_of_each_stream_is_counted(sizes, begun, frames, cuts, padded):
     whole = b"".join(pack(">BI", 0, size) + bytes(size) for size in sizes)

@@ -184,6 +184,7 @@ def test_opentelemetrys_spans_are_children_of_the_callers():
     assert span.status.status_code.name == "ERROR"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "expected"),
     [

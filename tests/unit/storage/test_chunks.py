@@ -223,6 +223,7 @@ def test_missing_chunk_fails_the_record_checksum(path: Path) -> None:
                 verify(key, found)
 
 
+@pytest.mark.slow
 def test_read_only_and_salvage_openings_reassemble_chunked_records(path: Path) -> None:
     with opened(path) as engine:
         put_staged(engine, b"a", LARGE)
@@ -424,5 +425,5 @@ class _ChunksAgainstDict(RuleBasedStateMachine):
             shutil.rmtree(self.folder)
 
 
-TestChunksAgainstDict = _ChunksAgainstDict.TestCase
+TestChunksAgainstDict = pytest.mark.slow(_ChunksAgainstDict.TestCase)
 TestChunksAgainstDict.settings = settings(max_examples=20, stateful_step_count=25)

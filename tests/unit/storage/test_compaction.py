@@ -17,6 +17,8 @@ from kvnode.storage.compaction_policy import disk_bytes, free_bytes
 from kvnode.storage.rocks import RocksStore, Tuning
 from tests.support.stores import small_disk, wait_until
 
+pytestmark = pytest.mark.slow
+
 _MIB = 1 << 20
 
 
@@ -120,7 +122,6 @@ def test_range_deletion_is_compacted_even_on_a_large_disk(tmp_path: Path) -> Non
         wait_until(is_given_back)
 
 
-@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("length", [2_000, 200_000])
 def test_disk_regains_its_space_each_time_it_is_filled_and_emptied(

@@ -36,6 +36,8 @@ from tests.support.stores import (
     wait_until,
 )
 
+pytestmark = pytest.mark.slow
+
 _CHILDREN = "tests.unit.storage.children"
 
 
@@ -93,7 +95,6 @@ def test_rocksdb_default_recovery_mode_silently_accepts_a_damaged_log(path: Path
     assert 0 < _open_in_mode(log.parent, None) < 100
 
 
-@pytest.mark.slow
 def test_log_truncated_in_its_last_record_opens_without_damage(path: Path) -> None:
     """Nothing in a torn end was acknowledged."""
     log = copy_of_live_log(path, writes=4, value=b"v")
@@ -219,7 +220,6 @@ def test_store_without_current_file_is_rejected_because_rocksdb_would_wipe_it(
     assert not table.exists()
 
 
-@pytest.mark.slow
 def test_truncated_manifest_is_missed_by_rocksdb_but_breaks_the_seal(
     tmp_path: Path,
 ) -> None:
@@ -295,7 +295,6 @@ def test_unreadable_large_record_is_reported_as_damage_not_as_absent(
 # --- failing and full disks -----------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not syncfault.is_supported(), reason=syncfault.NEEDED)
 def test_no_write_becomes_durable_after_a_failed_sync(path: Path) -> None:
     child = run_child(f"{_CHILDREN}:meet_failing_sync", path)

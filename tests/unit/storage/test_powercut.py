@@ -5,8 +5,12 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes.powercut import cut_power, synced_lengths
 from tests.support.stores import opened, records, run_child
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_kill_hides_a_missing_sync_and_a_power_cut_shows_it(tmp_path: Path) -> None:

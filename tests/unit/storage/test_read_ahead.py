@@ -15,6 +15,8 @@ from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.rocks import BLOB_BYTES, RocksStore
 from tests.support.stores import opened, put
 
+pytestmark = pytest.mark.slow
+
 LARGE = bytes(BLOB_BYTES)
 OTHER = b"\1" * BLOB_BYTES
 

@@ -41,6 +41,8 @@ from tests.support.stores import (
     run_child,
 )
 
+pytestmark = pytest.mark.slow
+
 _CHILDREN = "tests.unit.storage.children"
 _DELETED = 200_000
 # --- the interpreter lock -------------------------------------------------------------------------
@@ -131,7 +133,6 @@ def test_stalled_write_is_rejected_atomically_and_earlier_writes_stay_durable(
         put(engine, (b"goes on", b""))
 
 
-@pytest.mark.slow
 def test_kill_loses_writes_that_bypass_the_log(path: Path) -> None:
     run_child(f"{_CHILDREN}:write_without_log_and_die", path)
     store = rocksdict.Rdict(str(path), rocksdict.Options(raw_mode=True))

@@ -15,6 +15,8 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.storage.wal_format import BLOCK_BYTES, HEADER_BYTES
 from tests.support.stores import copy_live, newest, opened, run_child, set_byte
 
+pytestmark = pytest.mark.slow
+
 _CHILDREN = "tests.unit.storage.children"
 _USED_AGAIN = 5
 """The type of a whole record in a recycled log. It differs from kvnode's by one bit."""
@@ -41,7 +43,6 @@ def headers(file: Path) -> Iterator[int]:
         at += HEADER_BYTES + int.from_bytes(content[at : at + 2], "little")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])
 def test_opening_terminates_and_reports_any_invalid_header(store: Path, pattern: str) -> None:
     """Without the check, RocksDB hangs at a bad type, or silently drops a part or all of the
@@ -57,7 +58,6 @@ def test_opening_terminates_and_reports_any_invalid_header(store: Path, pattern:
     assert all(file.name in each for each in reported), reported
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "kept"), [("*.log", "1 entries kept"), ("MANIFEST-*", "nothing in it")]
 )

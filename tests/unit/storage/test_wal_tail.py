@@ -21,6 +21,8 @@ from tests.support.stores import (
     split_log,
 )
 
+pytestmark = pytest.mark.slow
+
 _CHILDREN = "tests.unit.storage.children"
 
 

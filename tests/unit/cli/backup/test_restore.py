@@ -101,6 +101,7 @@ def restore(folder, keyspace, done, *, has_ttl=False):
     return [key for request in store.taken for key in request]
 
 
+@pytest.mark.slow
 def test_a_restore_resumes_after_an_interruption_at_any_key(folder):
     keyspace = saved_space(folder, [[record(at), record(100 + at)] for at in range(10)])
     order = restore(folder, keyspace, {})

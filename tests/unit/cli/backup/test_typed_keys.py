@@ -22,6 +22,8 @@ from tests.unit.cli.backup.builders import Store, backup_after, restore
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.typed.builders import run_job, stored_members
 
+pytestmark = pytest.mark.slow
+
 IN_2100_MS = 4_102_444_800_000
 HOUR_AGO = timestamp(wall_ms() - 3_600_000)
 HISTORY = [

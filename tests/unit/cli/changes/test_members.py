@@ -126,6 +126,7 @@ def test_a_malformed_change_is_a_usage_error(
     assert (status, said in reported, far.asked) == (2, True, [])
 
 
+@pytest.mark.slow
 def test_add_without_an_id_creates_and_starts_a_local_node(
     run: Run, cluster: LocalCluster, fake_serve: None
 ) -> None:

@@ -17,6 +17,8 @@ from kvnode.runtime.settings.config import default_config
 from tests.support.fakes.admin_service import FAKE
 from tests.support.processes.nodes import until
 
+pytestmark = pytest.mark.slow
+
 
 def ready(cluster: LocalCluster, *ids: str) -> dict[str, str]:
     return cluster.wait_ready(ids or tuple(cluster.nodes), timeout_s=20)

@@ -16,6 +16,8 @@ from kvnode.cli.cluster import process
 from kvnode.cli.cluster.process import Process
 from tests.support.stores import wait_until
 
+pytestmark = pytest.mark.slow
+
 _WAITING = [sys.executable, "-c", "import sys; sys.stdin.read()"]
 
 

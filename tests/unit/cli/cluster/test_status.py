@@ -84,6 +84,7 @@ def test_another_node_at_a_members_address_is_not_mistaken_for_it(
         assert (shown["nodes"][0]["state"], shown["nodes"][0]["pid"]) == ("down", None)
 
 
+@pytest.mark.slow
 def test_an_unresponsive_process_is_starting_or_suspect(run: Run, cluster: LocalCluster) -> None:
     cluster.start(["n1"])
     assert cluster.wait_ready(["n1"]) == {}

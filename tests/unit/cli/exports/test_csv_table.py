@@ -48,6 +48,7 @@ def saved_again(text: str, separator: str = ",", *, end: str = "\r\n", quoting: 
     return file.getvalue()
 
 
+@pytest.mark.slow
 @given(st.lists(rows, max_size=5), st.sampled_from(",\t"))
 def test_rows_round_trip_through_csv(several: list[Row], separator: str) -> None:
     assert read(written(several, separator)) == several
@@ -177,6 +178,7 @@ def test_an_unchanged_export_needs_no_note():
     assert read_with_notes(written(SEVERAL)) == (SEVERAL, "")
 
 
+@pytest.mark.slow
 @given(st.text('x1=+-@,;\t\n" ', min_size=1, max_size=6), st.sampled_from(",\t"))
 @example("x;=1+1;", ",")
 @example("x\t=1+1\t", ",")

@@ -127,6 +127,7 @@ def test_an_export_without_keys_can_be_imported() -> None:
     assert list(rows_of(io.BufferedReader(io.BytesIO(b"")), Options(), Notes())) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_the_last_row_of_a_key_wins_however_long_the_writes_take(seed):
     rng = random.Random(seed)

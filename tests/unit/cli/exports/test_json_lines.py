@@ -17,6 +17,7 @@ from tests.unit.cli.exports.reading import read
 from tests.unit.cli.exports.strategies import rows
 
 
+@pytest.mark.slow
 @given(st.lists(rows))
 def test_rows_round_trip_through_json_lines(several: list[Row]) -> None:
     lines = [encode_row(row) for row in several]

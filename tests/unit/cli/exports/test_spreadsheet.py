@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from kvnode.cli.exports.spreadsheet import guarded, unguarded
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "text",

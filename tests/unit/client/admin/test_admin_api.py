@@ -100,6 +100,7 @@ def test_a_change_is_retried_elsewhere_if_a_node_has_no_majority(
     assert len(cluster.made) == 1
 
 
+@pytest.mark.slow
 def test_a_change_is_unavailable_if_no_node_has_a_majority(
     db: kvclient.Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,6 +160,7 @@ def test_a_change_abandoned_with_a_request_outstanding_is_uncertain() -> None:
     assert [type(error) for error in errors] == [kvclient.Unavailable, kvclient.Uncertain]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_impatient")
 def test_a_change_that_no_node_confirms_is_uncertain(
     db: kvclient.Client, cluster: FakeCluster

@@ -94,6 +94,7 @@ def test_a_convergence_timeout_reports_what_is_outstanding(
     assert [reply.node for reply in late.value.replies] == ["n3"]
 
 
+@pytest.mark.slow
 def test_a_poll_cut_short_by_the_deadline_does_not_report_nodes_as_unresponsive(
     db: kvclient.Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -173,6 +173,7 @@ def test_a_batch_larger_than_the_in_flight_limit_succeeds(cluster: FakeCluster) 
     run(cluster, body, bounds=Bounds(operations_in_flight=20, batch_in_flight=20))
 
 
+@pytest.mark.slow
 def test_every_operation_of_a_batch_ends_by_the_deadline(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Hold())
 
@@ -187,6 +188,7 @@ def test_every_operation_of_a_batch_ends_by_the_deadline(cluster: FakeCluster) -
     run(cluster, body, bounds=Bounds(batch_in_flight=10))
 
 
+@pytest.mark.slow
 def test_retries_against_an_overloaded_cluster_stay_within_the_budget(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Refuse(pb.OVERLOADED))
 

@@ -75,6 +75,7 @@ def test_batches_return_results_in_order(db: kvclient.Client) -> None:
     assert db.metrics.frames_sent < 600
 
 
+@pytest.mark.slow
 def test_a_batch_may_take_longer_than_the_timeout_of_one_key(cluster: FakeCluster) -> None:
     cluster.script(lambda row: time.sleep(0.04))
     keys = [f"k{number}" for number in range(60)]
@@ -87,6 +88,7 @@ def test_a_batch_may_take_longer_than_the_timeout_of_one_key(cluster: FakeCluste
             db.put_many([(key, b"") for key in keys], timeout=0.1)
 
 
+@pytest.mark.slow
 def test_batches_wait_for_capacity_instead_of_raising_overloaded(cluster: FakeCluster) -> None:
     value = bytes(1_000)
     bounds = Bounds(bytes_in_flight=5_000, operations_in_flight=4)
@@ -213,6 +215,7 @@ def test_a_dead_node_fails_no_operation(db: kvclient.Client, cluster: FakeCluste
         db.get_many(keys, timeout=10)
 
 
+@pytest.mark.slow
 def test_nothing_is_written_to_another_cluster_at_the_same_addresses(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
@@ -279,6 +282,7 @@ def test_a_refusal_is_retried_at_another_node(db: kvclient.Client, cluster: Fake
     assert len(set(nodes)) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refusal", "error", "outcome"),
     [
@@ -417,6 +421,7 @@ def test_many_threads_share_the_streams(db: kvclient.Client) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "silent",
     [

@@ -52,6 +52,7 @@ def test_batches_keep_keys_in_collections_apart_from_plain_keys(
     assert db.collection("room").get_many([b"k7"]) == [b"w"]
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_support_collections_is_skipped(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:

@@ -311,6 +311,7 @@ def test_failed_cleanup_after_an_interruption_is_logged(nodes, lock, caplog):
     assert caplog.messages == ["lock_not_released"]
 
 
+@pytest.mark.slow
 def test_renewal_ends_when_the_lease_is_garbage_collected():
     async def abandon():
         nodes = AsyncRegisters()
@@ -369,6 +370,7 @@ def test_refused_renewal_is_repeated_many_times_before_the_lease_ends(nodes, loc
     assert held.remaining > 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "hold_steps"), [(2, 0), (2, 1), (2, 2), (2, 9), (3, 3), (4, 9)]
 )

@@ -80,6 +80,7 @@ def test_timestamp_exceeds_the_given_bound_even_if_it_is_far_ahead() -> None:
     assert ahead_ms(clock, 1.0) == 0, "no node would take what is stamped after that"
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

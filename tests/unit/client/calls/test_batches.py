@@ -87,6 +87,7 @@ def gets(count: int) -> list[Operation]:
     return [Operation("default", b"k", kinds.GET) for _ in range(count)]
 
 
+@pytest.mark.slow
 def test_gets_of_large_values_stay_within_the_byte_limit() -> None:
     value = bytes(MIB)
     harness = BatchHarness(gets(2_000), Bounds(batch_unseen=50, batch_bytes_in_flight=16 * MIB))

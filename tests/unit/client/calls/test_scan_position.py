@@ -106,6 +106,7 @@ def test_a_range_requests_no_more_rows_than_its_limit(
     assert db.count() == room.count() == 10
 
 
+@pytest.mark.slow
 def test_a_scan_skips_nodes_that_cannot_serve_it(db: kvclient.Client, cluster: FakeCluster) -> None:
     for node in cluster.nodes[:2]:
         node.on_list = lambda _: (grpc.StatusCode.UNIMPLEMENTED, "Method not found!")

@@ -161,6 +161,7 @@ def serve_slowly(bench: Bench, *, each_tick: int) -> None:
             bench.acknowledge(node, operation)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("each_tick", [4, 40])
 def test_puts_beyond_a_slow_nodes_capacity_fail_as_not_applied(each_tick) -> None:
     bench = Bench(bounds=Bounds(hedge_share=0.0, hedge_burst=0.0))
@@ -172,6 +173,7 @@ def test_puts_beyond_a_slow_nodes_capacity_fail_as_not_applied(each_tick) -> Non
     assert len(operations) - len(errors) >= capacity / 2
 
 
+@pytest.mark.slow
 def test_operations_of_a_batch_do_not_time_out_while_they_are_held_back() -> None:
     bench = Bench(bounds=Bounds(hedge_share=0.0, hedge_burst=0.0))
     operations = [bench.put(b"k%d" % number) for number in range(1_000)]

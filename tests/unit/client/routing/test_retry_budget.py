@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvclient._routing.retry_budget import RetryBudget
 
 
+@pytest.mark.slow
 @given(st.integers(1, 20), st.floats(1, 50), st.lists(st.booleans(), max_size=400))
 def test_spending_stays_within_the_share_plus_the_burst(
     part: int, most: float, spends: list[bool]

@@ -256,6 +256,7 @@ def test_a_token_damaged_anywhere_resumes_or_is_refused(at: int, change: int) ->
 PAIRS = st.dictionaries(st.integers(1, 4), st.integers(1, 9), min_size=1)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from([b"a", b"b", b"c"]), PAIRS), max_size=30))
 def test_recall_covers_every_remembered_context(
     answers: list[tuple[bytes, dict[int, int]]],

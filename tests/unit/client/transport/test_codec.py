@@ -40,6 +40,7 @@ def test_a_column_of_defaults_stays_empty() -> None:
         assert not getattr(request.gets, column)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

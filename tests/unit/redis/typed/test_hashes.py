@@ -23,6 +23,7 @@ async def test_a_small_hash_returns_its_fields_in_the_order_of_writing(site):
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 async def test_a_field_counts_from_zero_after_each_way_of_removing_it(site):
     redis = site.connect()
     for start in ("HINCRBY k f 40", "HSET k f 40", "HSET k f text"):
@@ -45,6 +46,7 @@ async def test_a_late_restart_of_a_field_cancels_no_increment(site):
         assert await redis("HINCRBY", "k", "f", 1) == 6
 
 
+@pytest.mark.slow
 async def test_concurrent_increments_of_a_deleted_field_all_count(site):
     clients = [site.connect() for _ in range(8)]
     for _ in range(5):

@@ -1,5 +1,7 @@
 """How typed keys are created, deleted, expired and replaced, with sets as the example."""
 
+import pytest
+
 from kvnode.core.messages import ErrorCode
 from kvnode.core.writes.put import Put
 from kvnode.redis.procedures.steps import sleep
@@ -16,6 +18,7 @@ def is_wrong_type(reply):
     return isinstance(reply, Error) and reply.text.startswith("WRONGTYPE")
 
 
+@pytest.mark.slow
 async def test_a_deleted_key_starts_empty_when_it_is_created_again(site):
     redis = site.connect()
     for number in range(20):

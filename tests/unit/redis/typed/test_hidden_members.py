@@ -2,6 +2,8 @@
 
 import itertools
 
+import pytest
+
 from kvnode.core.scan import slices
 from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.writes.put import Put
@@ -33,6 +35,7 @@ async def scanned(site, request):
         request = request._replace(cursor=page.cursor)
 
 
+@pytest.mark.slow
 async def test_a_collection_shows_only_its_entries_with_any_bounds_and_in_both_directions(site):
     await fill(site, 12)
     for start, end, prefix in itertools.product(BOUNDS, BOUNDS, (b"", b"\0", MEMBER_MARK)):

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.core.versions.types.sketch import SKETCH, SketchState
 from kvnode.core.writes.join import Join
@@ -33,6 +35,7 @@ async def test_an_add_writes_only_if_a_register_rises_and_a_small_sketch_is_smal
     assert await stored_rows(site, b"k") == rows
 
 
+@pytest.mark.slow
 async def test_concurrent_adds_to_a_new_key_count_as_consecutive_ones_do(site):
     lines = [[f"PFADD k {client}:{at}" for at in range(60)] for client in range(5)]
     await asyncio.gather(*[site.connect().pipeline(*each) for each in lines])
@@ -71,6 +74,7 @@ async def test_registers_from_before_a_deletion_that_arrive_late_never_count(sit
     assert await redis("PFCOUNT", "k") == 1
 
 
+@pytest.mark.slow
 async def test_get_returns_a_string_that_set_loads_with_its_ttl(site):
     redis = site.connect()
     for count, encoding in ((0, 1), (300, 1), (5_000, 0)):

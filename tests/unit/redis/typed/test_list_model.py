@@ -6,6 +6,8 @@ from kvnode.redis.state import list_entries
 from kvnode.redis.state.list_memory import STRETCHES_MAX, ListMemories, Stretches
 from tests.unit.runtime.builders import until
 
+pytestmark = pytest.mark.slow
+
 ITEMS = [b"a", b"b", b"c", b"", b"\0", b"\0\0", b"\0\1" + bytes(60), b"\0kvnode.typed\0s"]
 
 

@@ -90,6 +90,7 @@ def record_requests(site):
 # ---- claims ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_concurrent_pops_take_each_item_once_and_leave_no_claim(site):
     items = [b"%d" % number for number in range(120)]
     assert await site.connect()("RPUSH", "k", *items) == len(items)
@@ -208,6 +209,7 @@ async def test_a_pop_that_keeps_losing_its_items_gives_up(site, monkeypatch):
     assert await redis("LPOP", "k") == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.threshold(
     "kvnode.redis.commands.lists.POP_ITEMS_MAX",
     "kvnode.redis.state.list_memory.CLAIMS_REMEMBERED_MAX",
@@ -256,6 +258,7 @@ async def test_a_push_wakes_a_chain_of_blocked_commands(site):
 # ---- the home's memory -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_pass_finds_an_item_that_arrives_behind_the_head(site):
     redis = site.connect()
     await redis("RPUSH", "k", "a", "b")
@@ -306,6 +309,7 @@ async def test_the_memory_follows_deletes_expiries_and_flushes(site, no_passes):
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.redis.typed.lists.passes.PAGE_ITEMS", lowered=True)
 def test_the_length_stays_exact_while_passes_overlap_with_commands(monkeypatch, rng):
     monkeypatch.setattr(passes, "is_pass_due", lambda *_: True)
@@ -332,6 +336,7 @@ def test_the_length_stays_exact_while_passes_overlap_with_commands(monkeypatch, 
     on_a_node(test)
 
 
+@pytest.mark.slow
 async def test_trimming_and_removing_work_across_pages(site):
     redis, items = site.connect(), [b"%d" % (number % 3) for number in range(900)]
     await redis("RPUSH", "k", *items)
@@ -366,6 +371,7 @@ USES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 async def test_commands_do_not_read_the_tombstones_that_a_list_has_left(site, no_passes, use):
     redis = site.connect()

@@ -3,6 +3,8 @@
 import asyncio
 from collections import Counter
 
+import pytest
+
 from kvnode.redis.commands import sets
 from kvnode.redis.typed import keys, member_scans, member_writes
 from tests.unit.redis.builders import on_a_node
@@ -21,6 +23,7 @@ async def scan_all(redis, key, *options):
     return pages
 
 
+@pytest.mark.slow
 async def test_sscan_returns_each_member_once_and_a_small_set_in_one_reply(site):
     redis = site.connect()
     await redis("SADD", "k", *range(1_000, 1_300))
@@ -60,6 +63,7 @@ async def test_random_members_are_distinct_or_repeat_as_the_count_says(site, rng
     assert "a reply has at most" in (await redis("SRANDMEMBER", "k", -9 * 10**18)).text
 
 
+@pytest.mark.slow
 async def test_concurrent_pops_deliver_each_member_once(site):
     async def drain(redis, count):
         taken = []
@@ -75,6 +79,7 @@ async def test_concurrent_pops_deliver_each_member_once(site):
     assert await redis.pipeline("EXISTS k", "SADD k a", "TTL k") == [0, 1, -1]
 
 
+@pytest.mark.slow
 async def test_sets_of_several_pages_are_combined(site):
     redis = site.connect()
     a, b, c = {*range(2_200)}, {*range(0, 3_000, 15)}, {15, 16, 2_250}
@@ -103,6 +108,7 @@ def test_a_result_that_is_too_large_to_store_leaves_the_destination_unchanged(mo
     on_a_node(test)
 
 
+@pytest.mark.slow
 async def test_a_short_expiry_does_not_make_an_emptied_set_seem_to_exist(site):
     redis = site.connect()
     for _ in range(30):

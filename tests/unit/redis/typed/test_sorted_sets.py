@@ -58,6 +58,7 @@ def test_a_score_is_printed_as_redis_7_2_prints_it(text):
     assert float_text(float(text)) == text.encode()
 
 
+@pytest.mark.slow
 @pytest.mark.threshold(
     "kvnode.redis.typed.zsets.layout.LABEL_BYTES", "kvnode.redis.typed.zsets.reads.CHECKED_ENTRIES"
 )
@@ -81,6 +82,7 @@ async def test_ranks_and_ranges_are_right_among_members_with_a_long_common_prefi
     assert await redis("ZRANGE", "k", 0, -1) == names_of(members[:3] + members[-20:])
 
 
+@pytest.mark.slow
 async def test_ranges_of_members_may_begin_and_end_among_long_members(site, rng):
     redis, names = site.connect(), sorted(names_of(mixed_members(rng, 150)))
     await redis("ZADD", "k", *arguments_of((0, each) for each in names))
@@ -113,6 +115,7 @@ async def test_conditions_decide_which_scores_change(site):
     assert "NaN" in (await redis("ZINCRBY", "k", "-inf", "c")).text
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.redis.typed.zsets.pops.POPS_AT_ONCE")
 async def test_concurrent_increments_add_up_and_concurrent_pops_share_no_member(site):
     clients = [site.connect() for _ in range(4)]

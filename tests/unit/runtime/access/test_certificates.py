@@ -23,6 +23,8 @@ from tests.support.certificates import Authority, encrypt
 from tests.support.openssl import OwnAuthority, mount_secret, needs_openssl
 from tests.support.processes.nodes import until
 
+pytestmark = pytest.mark.slow
+
 URI, DNS = x509.UniformResourceIdentifier("kvnode://node/n1"), x509.DNSName("n1.node.kvnode")
 DAY_S = 86_400
 

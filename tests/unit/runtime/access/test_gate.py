@@ -96,6 +96,7 @@ async def test_a_foreign_certificate_is_refused_and_named(authority, tmp_path, c
     assert "connection_refused from=127.0.0.1 why=the peer's certificate" in caplog.text
 
 
+@pytest.mark.slow
 async def test_unfinished_handshakes_are_closed_and_do_not_block_other_callers(
     authority, monkeypatch
 ):

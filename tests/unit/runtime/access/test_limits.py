@@ -26,7 +26,7 @@ from tests.unit.runtime import builders
 from tests.unit.runtime.access.builders import PATIENT_S, USERS, House
 from tests.unit.runtime.builders import until
 
-pytestmark = pytest.mark.usefixtures("methods")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("methods")]
 
 
 LOGIN = [("authorization", basic("shop", "secret"))]

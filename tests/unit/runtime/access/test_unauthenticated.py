@@ -6,6 +6,7 @@ import asyncio
 import resource
 import threading
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -99,6 +100,7 @@ async def test_a_connection_evicted_from_another_thread_is_closed_on_its_own(mon
 _SIZES = st.none() | st.integers(0, CONNECTION_BYTES_MAX + 1)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 39), _SIZES), max_size=40))
 def test_the_total_is_the_sum_over_open_tickets_and_within_its_limit(steps):
     async def scenario() -> None:

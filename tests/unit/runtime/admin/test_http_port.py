@@ -22,6 +22,8 @@ from kvproto.tls import TLS
 from tests.support.certificates import Authority
 from tests.support.processes.nodes import free_base
 
+pytestmark = pytest.mark.slow
+
 PATIENT_S = 20.0
 LIVE = b"GET /live HTTP/1.0\r\n\r\n"
 UNFINISHED_HANDSHAKE = b"\x16\x03\x01\x20\x00\x01"

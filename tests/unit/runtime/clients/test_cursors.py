@@ -74,6 +74,7 @@ def test_a_cursor_for_a_cluster_with_an_older_node_is_plaintext_without_the_othe
     assert cursor_at(OTHERS[0], node) == PLAINTEXT + OTHERS[0][:8] + b"\xff"
 
 
+@pytest.mark.slow
 def test_an_altered_or_truncated_cursor_is_refused():
     cursor = cursor_at(OWN)
     for at in range(1, len(cursor)):
@@ -94,6 +95,7 @@ NAMES = st.lists(st.sampled_from([b"\0", b"a", b"b", b"\xff"]), max_size=3).map(
 TOKENS = st.sampled_from([bytes(8), bytes(7) + b"\1", b"\xff" * 8])
 
 
+@pytest.mark.slow
 @given(TOKENS, TOKENS, st.sampled_from(["a", "ab", "b"]), NAMES, NAMES, NAMES)
 def test_advancing_a_position_skips_no_key_of_the_listing_even_with_equal_tokens(
     token, own_token, keyspace, name, prefix, rest

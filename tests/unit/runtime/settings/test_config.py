@@ -356,6 +356,7 @@ def outcome(content: str) -> str:
     return "cluster.toml: fine"
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60))
 def test_any_text_parses_or_raises_config_error(text: str) -> None:
     assert outcome(text).startswith("cluster.toml:")
@@ -392,6 +393,7 @@ def test_a_default_cluster_must_have_room_for_its_ports(nodes: int, port: int, t
 names = st.text(st.characters(categories=("L", "N", "P", "S")), min_size=1, max_size=10)
 
 
+@pytest.mark.slow
 @given(names, names, st.floats(0, 1000), st.none() | st.integers(1, 10**6))
 def test_rendered_configuration_round_trips(
     name: str, rack: str, weight: float, ttl_s: int | None
