@@ -50,8 +50,6 @@ class FeatureLevel(IntEnum):
     """Takes part in Paxos rounds for single keys (kvnode.core.conditional)."""
     FLUSHES = V0_3
     """Removes the earlier generations of a flushed keyspace (kvnode.core.replica.dropped)."""
-    ALL_WRITE_OPERATIONS = V0_3
-    """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
     PUBLICATIONS = V0_3
     """Delivers the messages of Redis's PUBLISH (kvnode.runtime.peers.publications)."""
     TYPED_KEYS = V0_3
@@ -69,6 +67,9 @@ class FeatureLevel(IntEnum):
     """Accepts and reads proposals for former counters and typed keys
     (kvnode.core.conditional.remnants).
     """
+
+    ALL_WRITE_OPERATIONS = V0_3
+    """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
 
 
 CURRENT_LEVEL = max(FeatureLevel)
