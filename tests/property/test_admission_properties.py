@@ -11,6 +11,8 @@ from kvnode.core.quorum.admission import QUANTUM, Admission, AdmissionDecision
 from kvproto.concurrency import INITIAL_LIMIT
 from tests.unit.core.builders import at, get
 
+pytestmark = pytest.mark.slow
+
 SHARES = 4
 arrivals = st.tuples(
     st.just("arrive"), st.integers(1, SHARES), st.integers(1, 90), st.integers(1, 2_000)
@@ -94,7 +96,6 @@ def test_every_operation_starts_or_is_refused_once_and_the_limits_hold(
     assert len(set(model.was_refused)) == len(model.was_refused)
 
 
-@pytest.mark.slow
 @given(st.integers(1, INITIAL_LIMIT), st.lists(st.integers(1, 200), min_size=2, max_size=SHARES))
 def test_no_client_waits_for_more_than_one_quantum_of_each_other_client(
     running: int, lengths: list[int]

@@ -11,12 +11,13 @@ from hypothesis import strategies as st
 from kvnode.core import backlog
 from tests.support.core.backlog import ROOM, BacklogRig, gets, ids, puts
 
+pytestmark = pytest.mark.slow
+
 sizes = st.one_of(st.integers(0, 5), st.integers(0, 3 * ROOM))
 frames = st.lists(st.tuples(st.booleans(), st.lists(sizes, max_size=12)), max_size=3)
 turns = st.lists(frames, max_size=12)
 
 
-@pytest.mark.slow
 @given(turns)
 def test_every_event_is_handled_once_within_as_many_turns_as_events_before_it(
     plan: list[list[tuple[bool, list[int]]]],

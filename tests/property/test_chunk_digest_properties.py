@@ -6,12 +6,15 @@ from itertools import pairwise
 from unittest.mock import patch
 
 import mmh3
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.replica import chunk_digests
 from kvnode.core.replica.chunk_digests import ChunkDigests, differing
+
+pytestmark = pytest.mark.slow
 
 COLLECTION = encode_key("default", b"room")
 END = COLLECTION[:-1] + b"\x02"

@@ -11,6 +11,8 @@ from kvnode.core.keys import encode_key
 from kvnode.core.versions.context import ForgedContext, open_context, sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot
 
+pytestmark = pytest.mark.slow
+
 CLUSTER_KEY = b"the key that the cluster got at birth"[:32]
 KEY, OTHER_KEY = encode_key("default", b"k"), encode_key("default", b"l")
 _ACTORS = st.integers(1, (1 << 64) - 1)

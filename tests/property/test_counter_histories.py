@@ -24,6 +24,8 @@ from kvnode.core.writes import put as puts
 from kvnode.core.writes.operation import Operation, RemoteRecord, Site
 from tests.unit.core.builders import DEFAULT, KEY, WALL_MS
 
+pytestmark = pytest.mark.slow
+
 OWNERS, NODES = (0, 1, 2), range(5)
 W = R = 2
 WRITER = (WALL_MS // 60_000) << 37
@@ -264,7 +266,6 @@ def play(seed: int) -> None:
     world.check_invariants()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, HISTORIES, 100))
 def test_each_increment_counts_once_whatever_happens(first: int) -> None:
     for seed in range(first, first + 100):

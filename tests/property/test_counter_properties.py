@@ -21,6 +21,8 @@ from kvnode.core.versions.types.counter import (
 )
 from tests.unit.core.builders import version
 
+pytestmark = pytest.mark.slow
+
 HORIZON = 2
 WRITERS = st.integers(0, 4)
 TOTALS = st.dictionaries(WRITERS, st.integers(1, 4), max_size=4)
@@ -51,7 +53,6 @@ def counts(draw: st.DrawFn) -> CounterState:
     return CounterState(base, known)
 
 
-@pytest.mark.slow
 @given(counts(), counts(), counts())
 def test_states_merge_in_any_order(a: CounterState, b: CounterState, c: CounterState) -> None:
     assert merge(a, b) == merge(b, a)
@@ -68,7 +69,6 @@ def test_a_merge_has_the_newest_total_of_each_writer(a: CounterState, b: Counter
             assert writer < both.horizon or both.of[writer] >= total
 
 
-@pytest.mark.slow
 @given(st.lists(counts(), max_size=5))
 def test_dropping_dominated_states_does_not_change_the_merge(states: list[CounterState]) -> None:
     versions = [

@@ -17,6 +17,8 @@ from tests.support.core.cluster import Cluster
 from tests.support.core.exchanges import keys_of, lose, plant, run, unlinked
 from tests.unit.core.builders import version
 
+pytestmark = pytest.mark.slow
+
 KEYS = keys_of(0, 3) + keys_of(1, 3)
 write = st.tuples(
     st.sampled_from(KEYS),
@@ -62,7 +64,6 @@ def play(cluster: Cluster, events: list[tuple[StorageKey, int, set[int], int]]) 
     return written
 
 
-@pytest.mark.slow
 @settings(max_examples=60)
 @given(history, st.integers(0, 40), st.randoms(use_true_random=False))
 def test_replicas_converge_and_then_need_no_more_repairs(
@@ -97,7 +98,6 @@ def test_replicas_converge_and_then_need_no_more_repairs(
     assert writes == cluster.messages(ReplicaWrite)
 
 
-@pytest.mark.slow
 @settings(max_examples=60)
 @given(history, st.integers(1, 3))
 def test_replica_that_lost_a_partition_recovers_it_without_data_loss(

@@ -49,6 +49,8 @@ from tests.unit.core.builders import (
     version,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class General(Replica):
     """A replica that always decodes its records."""
@@ -139,20 +141,17 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
     return visible_value
 
 
-@pytest.mark.slow
 @given(steps)
 def test_fast_path_matches_the_general_path(history: list[Step]) -> None:
     assert played(Replica, history) == played(General, history)
 
 
-@pytest.mark.slow
 @given(steps)
 def test_precomputation_does_not_change_any_result(history: list[Step]) -> None:
     assert played(Replica, history) == played(Precomputing, history)
 
 
 @needs_c
-@pytest.mark.slow
 @given(steps)
 def test_c_write_path_matches_python_implementation(history: list[Step]) -> None:
     held: bytes | None = None

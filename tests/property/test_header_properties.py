@@ -1,5 +1,6 @@
 """The algebra of typed keys' headers, alone and beside the puts and counts of the same key."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,8 @@ from kvnode.core.versions.types.counter import (
 from kvnode.core.versions.types.counter_cleanup import cleaned, cleanup_due
 from kvnode.core.versions.types.header import Header
 from kvproto.typed_keys import KeyType
+
+pytestmark = pytest.mark.slow
 
 LATER_MS = 10**13
 times = st.integers(1, 12)

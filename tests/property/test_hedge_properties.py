@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.quorum.hedging import Hedging
 from kvnode.core.settings import Limits
+
+pytestmark = pytest.mark.slow
 
 SHARES = st.sampled_from([0.0, 0.01, 0.05, 0.5, 1.0])
 

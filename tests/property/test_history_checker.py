@@ -21,6 +21,8 @@ from kvclient import errors
 from kvclient.testing.checks import Kind, Verdict, check
 from kvclient.testing.history import DEFAULT, Op, Recorder
 
+pytestmark = pytest.mark.slow
+
 WORKERS = 3
 KEYS = ("a", "b")
 SEEDS = st.integers(0, 2**32)
@@ -183,7 +185,6 @@ class Model:
         return check(self.recorder.history, strict=STRICT, siblings=KEPT, timed=["timed"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keyspace", [*LOOSE, "strict", "kept", "strict-kept"])
 @given(seed=SEEDS)
 def test_correct_history_has_no_findings(keyspace: str, seed: int) -> None:
@@ -196,7 +197,6 @@ def plant(model: Model, key: str, *values: str) -> list[Kind]:
     return [finding.kind for finding in model.verdict().findings]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keyspace", [DEFAULT, "strict", "kept"])
 @given(seed=SEEDS)
 def test_a_lost_write_is_found_in_any_history(keyspace: str, seed: int) -> None:
@@ -206,7 +206,6 @@ def test_a_lost_write_is_found_in_any_history(keyspace: str, seed: int) -> None:
     assert plant(model, "fresh") == [Kind.LOST]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keyspace", [DEFAULT, "strict", "kept"])
 @given(seed=SEEDS)
 def test_any_value_that_its_own_writer_replaced_is_found(keyspace: str, seed: int) -> None:
@@ -221,7 +220,6 @@ def test_any_value_that_its_own_writer_replaced_is_found(keyspace: str, seed: in
     assert set(plant(model, old.key, str(old.value))) & {Kind.ZOMBIE, Kind.LOST}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keyspace", [DEFAULT, "strict", "kept"])
 @given(seed=SEEDS)
 def test_any_write_that_was_not_applied_is_found_when_it_is_read(keyspace: str, seed: int) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.versions.hlc import HybridClock, Timestamp, timestamp, wall_ms
+
+pytestmark = pytest.mark.slow
 
 SKEW_MS = 60_000
 _WALL = st.integers(1_700_000_000_000, 1_700_000_200_000)

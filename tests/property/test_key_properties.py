@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from kvnode.core.keys import (
     partition_bounds,
     partition_of_key,
 )
+
+pytestmark = pytest.mark.slow
 
 _AWKWARD = st.lists(st.sampled_from([b"\x00", b"\x01", b"\xff", b"a"]), max_size=6).map(b"".join)
 parts = st.one_of(_AWKWARD, st.binary(max_size=20))

@@ -16,6 +16,8 @@ from tests.support.register_histories import (
     valid_history,
 )
 
+pytestmark = pytest.mark.slow
+
 SHAPES = {
     "register": {"kinds": REGISTER},
     "repeated values": {"kinds": REGISTER, "values": ("a", "b")},

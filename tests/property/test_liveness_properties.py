@@ -15,11 +15,12 @@ from kvnode.core.settings import Limits
 from tests.support.core.heartbeats import MINUTE_US, Pair
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.slow
+
 MOST = 3
 S = 1_000_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("request_every_us", [None, 50_000, 300_000], ids=["idle", "busy", "calm"])
 @pytest.mark.parametrize("both_ways", [False, True], ids=["one way", "both ways"])
 def test_peer_state_changes_at_most_three_times_a_minute_with_20_percent_frame_loss(
@@ -39,7 +40,6 @@ def test_peer_state_changes_at_most_three_times_a_minute_with_20_percent_frame_l
             assert "PeerDown" not in pair.event_names(one), f"seed {seed}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("request_every_us", [None, 20_000], ids=["idle", "busy"])
 def test_a_link_that_is_cut_one_way_goes_down_once_on_both_sides_and_stays_down(
     rng: random.Random, request_every_us: int | None

@@ -46,6 +46,8 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import CLUSTER_KEY, WALL_MS, at, coordinator_of, put, topology
 
+pytestmark = pytest.mark.slow
+
 NODES = range(1, 7)
 SESSION = SessionId(3)
 SPACES = (Keyspace(name="default"), Keyspace(name="default", sloppy=False))
@@ -308,7 +310,6 @@ def refusal(request: ReplicaWrite | ReplicaRead | ClientWrite) -> PeerMessage:
     return ReplicaWriteReply(request.id, Status.REFUSED_EPOCH, Encoded(b""))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
 def test_acknowledged_write_is_on_w_replicas_of_each_preference_list(seed: int, part: int) -> None:
     # With a few seeds no write succeeds during a transfer. Another seed is then played as well.
@@ -320,7 +321,6 @@ def test_acknowledged_write_is_on_w_replicas_of_each_preference_list(seed: int, 
     pytest.fail("no write was acknowledged during a transfer, so nothing was tested")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_topology_changes_alone_never_fail_a_write(seed: int, part: int) -> None:
     world = World(seed + part, is_rough=False)
@@ -350,7 +350,6 @@ BUGS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_breaking_any_part_of_the_joint_quorum_rule_is_detected(
     seed: int, bug: str, monkeypatch: pytest.MonkeyPatch

@@ -12,6 +12,8 @@ from kvnode.core.keys import Partition
 from kvnode.core.replica.node_clock import ClockReport, NodeClock
 from kvnode.core.versions.dvvset import Dot
 
+pytestmark = pytest.mark.slow
+
 dots = st.tuples(
     st.builds(Partition, st.integers(0, 2)), st.builds(Dot, st.integers(1, 2), st.integers(1, 40))
 )
@@ -75,7 +77,6 @@ def test_watermark_is_passed_exactly_if_every_dot_up_to_it_was_added(
         assert clock.has_passed(partition, watermark) == (wanted <= here)
 
 
-@pytest.mark.slow
 @given(st.permutations(range(2, 2 * SEEN_INTERVALS_MAX + 40, 2)))
 def test_excess_intervals_are_dropped_and_no_dots_are_invented(counters: list[int]) -> None:
     clock = after([(Partition(0), Dot(1, counter)) for counter in counters])
@@ -99,7 +100,6 @@ def test_dropping_a_partition_does_not_affect_the_others(arrived: Arrivals) -> N
     assert dropped == saved(after(arrived)).keys() - saved(kept).keys()
 
 
-@pytest.mark.slow
 @given(arrivals, arrivals, arrivals)
 def test_merging_a_report_gives_the_union_of_both_node_clocks(
     first: Arrivals, second: Arrivals, more: Arrivals

@@ -19,6 +19,8 @@ from kvnode.core.versions.record import (
     verify,
 )
 
+pytestmark = pytest.mark.slow
+
 _U64 = st.integers(0, (1 << 64) - 1)
 _ACTORS = st.integers(1, (1 << 64) - 1)
 keys = st.builds(encode_key, st.sampled_from(["default", "carts"]), st.binary(min_size=1))
@@ -56,7 +58,6 @@ def _version(draw: st.DrawFn, key: StorageKey, dot: Dot) -> Version:
 keyed = keys.flatmap(lambda key: st.tuples(st.just(key), records(key)))
 
 
-@pytest.mark.slow
 @given(keyed)
 def test_decode_inverts_encode(pair: tuple[StorageKey, Record]) -> None:
     key, record = pair
@@ -66,7 +67,6 @@ def test_decode_inverts_encode(pair: tuple[StorageKey, Record]) -> None:
     assert encode(key, decode(key, data)) == data
 
 
-@pytest.mark.slow
 @given(keyed, st.data())
 def test_any_flipped_byte_is_refused(pair: tuple[StorageKey, Record], data: st.DataObject) -> None:
     key, record = pair
@@ -76,7 +76,6 @@ def test_any_flipped_byte_is_refused(pair: tuple[StorageKey, Record], data: st.D
     _assert_refused(key, valid[:place] + bytes([valid[place] ^ flip]) + valid[place + 1 :])
 
 
-@pytest.mark.slow
 @given(keyed, st.data())
 def test_truncated_or_overlong_record_is_refused(
     pair: tuple[StorageKey, Record], data: st.DataObject
@@ -87,7 +86,6 @@ def test_truncated_or_overlong_record_is_refused(
     _assert_refused(key, valid + b"\x00")
 
 
-@pytest.mark.slow
 @given(keyed, keys)
 def test_a_record_under_a_foreign_key_is_refused(
     pair: tuple[StorageKey, Record], other: StorageKey
@@ -102,7 +100,6 @@ def test_random_bytes_are_refused(noise: bytes) -> None:
     _assert_refused(encode_key("default", b"k"), noise)
 
 
-@pytest.mark.slow
 @given(keyed)
 def test_votes_are_not_part_of_the_metadata(pair: tuple[StorageKey, Record]) -> None:
     key, record = pair

@@ -24,6 +24,8 @@ from kvnode.core.versions.merge import newest_rival
 from tests.sim.owners import Owners, Sent
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.slow
+
 STEPS = 50
 PUTS_MAX = 5
 LAG_MAX = 30
@@ -166,7 +168,6 @@ def test_put_from_a_lagging_clock_can_be_lost_without_restamping(rng: random.Ran
     assert len(lost) > 5
 
 
-@pytest.mark.slow
 def test_with_restamping_no_put_loses_to_a_write_acknowledged_before_it_began(
     rng: random.Random,
 ) -> None:
@@ -187,7 +188,6 @@ def test_with_five_replicas_restamping_suffices_for_reads_of_all_five(rng: rando
     )
 
 
-@pytest.mark.slow
 def test_with_five_replicas_reads_of_three_are_safe_if_contexts_spread_before_success(
     rng: random.Random,
 ) -> None:

@@ -30,6 +30,8 @@ from kvnode.core.versions.resolve import SettlementDecision, settle
 from tests.support.core.version_histories import OWNERS, LossyWrites
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = scaled(1_000, soak=100_000)
 W, CLIENTS, SETTLERS = 2, 2, 2
 
@@ -196,14 +198,12 @@ def outcomes(
     return found
 
 
-@pytest.mark.slow
 def test_settling_loses_no_value_and_changes_no_answer(rng: random.Random) -> None:
     found = outcomes(rng, Safeguards(), restores=False)
     assert (found["lost"], found["changed"], found["stale"]) == (0, 0, 0), found
     assert found["pruned"] > HISTORIES // 10, found
 
 
-@pytest.mark.slow
 def test_settling_loses_no_value_if_a_replica_returns_with_an_older_state(
     rng: random.Random,
 ) -> None:

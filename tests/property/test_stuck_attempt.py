@@ -15,6 +15,8 @@ import pytest
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, find
 from tests.sim.owners import Owners, Sent
 
+pytestmark = pytest.mark.slow
+
 N, R = 3, 2
 STAMP = {"first": 10, "second": 20}
 Step = tuple[str, int]
@@ -95,7 +97,6 @@ class Story:
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_explicit", [False, True], ids=["plain", "explicit"])
 def test_stuck_attempt_never_supersedes_a_later_write(is_explicit: bool) -> None:
     count = 0

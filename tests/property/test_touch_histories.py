@@ -29,6 +29,8 @@ from kvnode.core.writes.put import Delete
 from kvnode.core.writes.touch import Touch
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, at, put, topology, version
 
+pytestmark = pytest.mark.slow
+
 OWNERS = (1, 2, 3)
 HISTORIES = 120
 SOON_MS = WALL_MS + 1_000_000
@@ -193,7 +195,6 @@ KINDS = ["put", "put", "delete", "edit", "edit", "erase", "retry", "exchange"]
 KINDS += ["touch", "deliver"] * 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, HISTORIES, 40))
 def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
     for seed in range(first, first + 40):
@@ -207,7 +208,6 @@ def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
             assert each.expires_ms == expiry, f"seed {seed}: the latest touch does not count"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, HISTORIES, 40))
 def test_with_retried_writes_replicas_converge_and_keep_the_newest_write(
     first: int,

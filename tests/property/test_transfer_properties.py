@@ -42,6 +42,8 @@ from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology, Transf
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = scaled(120, soak=20_000)
 STEPS = 150
 
@@ -256,7 +258,6 @@ class History:
         assert is_short or not any(0 in row for row in rows)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
 def test_invariants_hold_for_any_changes_during_rebalancing(part: int) -> None:
     for at in range(part, HISTORIES, 8):

@@ -18,6 +18,8 @@ from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import record, version
 
+pytestmark = pytest.mark.slow
+
 BITS = 1
 N_OF = {"default": 3, "single": 1}
 KEYS = [encode_key(name, b"%d" % each) for name in N_OF for each in range(8)]
@@ -69,7 +71,6 @@ def write(disk: dict[bytes, bytes], batch: WriteBatch) -> None:
             disk[key] = value
 
 
-@pytest.mark.slow
 @given(turns, st.sets(st.integers(0, 60)), st.sampled_from([4, 8, 64]))
 def test_trees_match_a_full_scan_even_after_restarts(
     history: list[list[tuple[StorageKey, int]]], restarts: set[int], ring: int

@@ -6,6 +6,7 @@ states that `put`, `accept` and `sync` can produce, in which each dot has one pa
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -33,6 +34,8 @@ from kvnode.core.versions.merge import merge_hint, newest_rival, put, sync
 from kvnode.core.versions.resolve import losers_to
 from tests.sim.owners import Owners
 from tests.support.core.version_histories import OWNERS, histories
+
+pytestmark = pytest.mark.slow
 
 contexts = st.builds(
     lambda entries, dots: join(Context(entries), Context({}, frozenset(dots))),

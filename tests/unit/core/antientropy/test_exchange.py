@@ -138,6 +138,7 @@ def test_sibling_pruned_on_one_replica_is_removed_from_the_other() -> None:
     assert one.record(K) == two.record(K) == of(K, "b1", seen=context("a1", "b1"))
 
 
+@pytest.mark.slow
 def test_differences_across_many_pages_are_all_repaired() -> None:
     cluster, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 3 * PAGE)
@@ -258,6 +259,7 @@ def test_equal_partitions_cost_one_request_and_no_tree_traversal() -> None:
     assert traffic(cluster) == {"RootsRequest": 1, "RootsResponse": 1}
 
 
+@pytest.mark.slow
 def test_one_difference_among_thousands_costs_one_request_per_tree_level() -> None:
     cluster, one, two = pair()
     keys = keys_of(0, 4_000)
@@ -272,6 +274,7 @@ def test_one_difference_among_thousands_costs_one_request_per_tree_level() -> No
     assert traffic(cluster)["RootsRequest"] == 1
 
 
+@pytest.mark.slow
 def test_request_count_is_bounded_by_differences_times_tree_depth() -> None:
     cluster, one, two = pair()
     keys = keys_of(0, 4_000)
@@ -285,6 +288,7 @@ def test_request_count_is_bounded_by_differences_times_tree_depth() -> None:
     assert traffic(cluster)["KeysRequest"] <= 2 * len(changed)
 
 
+@pytest.mark.slow
 def test_differences_across_a_partition_share_one_grace_period() -> None:
     cluster, one, two = pair()
     keys = keys_of(0, 2_000)
@@ -320,6 +324,7 @@ def test_lost_partition_is_streamed_in_slices_of_whole_records() -> None:
     assert traffic(cluster)["ReplicaRead"] == 0
 
 
+@pytest.mark.slow
 def test_interrupted_streaming_resumes_with_the_missing_records() -> None:
     cluster, one, two = pair()
     keys = keys_of(0, 4 * SLICE)

@@ -103,6 +103,7 @@ def test_peer_without_chunk_digests_is_compared_by_listing_all_keys(
     assert_equal(one, two)
 
 
+@pytest.mark.slow
 def test_a_collection_is_repaired_even_if_its_digests_never_become_available() -> None:
     cluster, one, two = pair(jobs=[JobName.ANTI_ENTROPY])
     behind = [encode_key("default", b"%d" % number) for number in range(200)]
@@ -114,6 +115,7 @@ def test_a_collection_is_repaired_even_if_its_digests_never_become_available() -
     assert one.background.schedule.progress.narrowed == 0
 
 
+@pytest.mark.slow
 def test_interrupted_streaming_of_a_collection_resumes_as_streaming() -> None:
     cluster, one, two = pair()
     fill(ENTRIES[: 5 * SLICE], one, two)

@@ -398,6 +398,7 @@ def test_pending_replica_waits_only_briefly_for_an_unresponsive_predecessor() ->
 # ---- streaming that would add nothing ------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_unproven_replica_with_far_more_data_than_its_peer_does_not_stream() -> None:
     cluster, keys = linked(2), keys_of(0, 4 * PAGE)
     for at, key in enumerate(keys):

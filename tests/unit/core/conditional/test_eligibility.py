@@ -137,6 +137,7 @@ def test_write_chosen_with_a_lost_acceptance_is_missed_only_without_the_fence(
     assert cluster[e].record().versions
 
 
+@pytest.mark.slow
 def test_proven_but_unfenced_peer_does_not_count_towards_a_fence():
     cluster = conditional_cluster(5, keyspaces=[WIDE], jobs=JobName)
     one, other = wiped(cluster, -1), wiped(cluster, -2)

@@ -171,6 +171,7 @@ def test_tombstone_can_win_or_lose_a_conflict() -> None:
         assert [o.conflict_log()[0].loser.versions for o in cluster.hosts.values()] == [(lost,)] * 3
 
 
+@pytest.mark.slow
 def test_many_conflicts_are_settled_within_the_window_and_the_rate() -> None:
     cluster = settling_cluster(
         Limits(settle_after_ms=1_000, settle_window=4, settle_keys_per_s=100)
@@ -360,6 +361,7 @@ def test_settlement_recovers_from_any_lost_message_in_a_later_pass(kind: type) -
     assert len(lost) == 3
 
 
+@pytest.mark.slow
 def test_retried_settlement_logs_nothing_twice() -> None:
     cluster = settling_cluster()
     cluster.hold(lambda sender, to, message: isinstance(message, LoggedResponse))
@@ -427,6 +429,7 @@ def test_replica_change_restarts_the_settlement() -> None:
     assert settled(cluster)
 
 
+@pytest.mark.slow
 def test_settling_continues_while_other_partitions_move() -> None:
     """Otherwise no conflict would be settled while the cluster is rebalancing."""
     cluster = settling_cluster()

@@ -213,6 +213,7 @@ def rounds(trees: HashTrees, disk: dict[bytes, bytes], turns: int) -> int:
     return most
 
 
+@pytest.mark.slow
 def test_trees_survive_a_restart_after_the_delta_ring_wraps_around(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -64,6 +64,7 @@ def test_scan_returns_every_key_once_in_storage_order(limit: int) -> None:
     assert reads(cluster) == []
 
 
+@pytest.mark.slow
 def test_an_empty_keyspace_is_listed_in_few_steps() -> None:
     cluster = scan_cluster(replace_partitions(1_024))
     assert scan_all(cluster, EVERY) == []
@@ -299,6 +300,7 @@ def test_damaged_record_is_returned_from_another_replica() -> None:
     assert len(found) == 300
 
 
+@pytest.mark.slow
 def test_scan_reads_little_more_than_it_returns() -> None:
     cluster = scan_cluster()
     for number in range(6_000):

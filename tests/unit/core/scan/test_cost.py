@@ -52,6 +52,7 @@ def slices(cluster):
     return len({request.id for request in cluster.messages(SliceRequest)})
 
 
+@pytest.mark.slow
 @both_directions
 def test_a_limit_behind_4000_dead_entries_takes_few_slices(is_reverse):
     states = [live] * 199 + [deleted, expired] * 2_000 + [live] * 200
@@ -86,6 +87,7 @@ def test_entries_beyond_the_limit_get_no_quorum_read():
     assert len(cluster.sent) < 12 * PAGE_READS
 
 
+@pytest.mark.slow
 @both_directions
 def test_deletes_that_one_replica_missed_take_few_slices(is_reverse):
     cluster, span, keys = queue([deleted] * 300 + [live] * 5, is_reverse=is_reverse)
