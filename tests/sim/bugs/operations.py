@@ -99,7 +99,7 @@ def _direct_read_of_one_replica() -> Sequence[Place]:
     return [(client_direct.DirectReads, "is_settled", lambda self, operation, now: True)]
 
 
-@mutant("an unproven replica answers a direct read", breaks="5-unproven-says-so", seed=22)
+@mutant("an unproven replica answers a direct read", breaks="5-unproven-says-so", seed=30)
 def _unproven_answers_direct_read() -> Sequence[Place]:
     """A replica answers a client's direct read as authoritative even if it may be missing
     acknowledged writes.
