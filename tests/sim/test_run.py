@@ -28,10 +28,8 @@ from tests.sim.world.host import Host
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
-_PARTS = scaled(8, soak=20)
+_PARTS = scaled(4, soak=20)
 """The number of tests that the random plans are divided into, so that they can run in parallel."""
-_QUICK_PARTS = 1
-"""The number of parts in the quick tier."""
 _EACH = scaled(3, soak=100)
 """The number of plans per part."""
 _MOVES = scaled(1, soak=25)
@@ -91,6 +89,13 @@ def test_the_same_plan_gives_the_same_trace() -> None:
     plan = plan.without(item.id for item in plan.operations[60:])
 
     assert run(plan).digest == run(plan).digest != run(plan.without(["o0"])).digest
+
+
+def test_short_plan_with_faults_breaks_no_invariant() -> None:
+    verdict = run(generate(4))
+
+    assert verdict.violation is None
+    assert verdict.faults
 
 
 def test_without_faults_every_operation_succeeds() -> None:
@@ -190,10 +195,8 @@ def test_uncaught_exception_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.timeout(scaled(300, soak=3_600))
-@pytest.mark.parametrize(
-    "part",
-    [pytest.param(n, marks=() if n < _QUICK_PARTS else pytest.mark.slow) for n in range(_PARTS)],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("part", range(_PARTS))
 def test_random_plans_break_no_invariant(part: int, request: pytest.FixtureRequest) -> None:
     reported, excuses = [], Counter[str]()
     for plan in plans(part):

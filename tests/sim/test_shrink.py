@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.run import Verdict, Violation
 from tests.sim.shrink import Shrinking, shrink
 from tests.sim.workloads.plan import ClientPlan, Fault, Operation, Plan
+
+pytestmark = pytest.mark.slow
 
 AN_HOUR_S = 3_600.0
 ITEMS = 60

@@ -43,6 +43,8 @@ from tests.sim.checks.story import Broken
 from tests.sim.world.client import Client
 from tests.unit.core.builders import record, tombstone, version, write_id
 
+pytestmark = pytest.mark.slow
+
 
 def a_dot_names_two_payloads(world: World) -> None:
     a, b, _ = world.owners
@@ -437,7 +439,6 @@ def _notes_in_trees(world: World, nodes: tuple[int, ...]) -> None:
         incarnation.replica.trees.note(NAME, None, encode(NAME, record(version("a1", key=NAME))))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("plant", "name"), PLANTED, ids=lambda each: getattr(each, "__name__", ""))
 def test_planted_violation_is_reported_under_its_invariant_name(
     plant: Plant, name: str, seed: int

@@ -45,6 +45,8 @@ from tests.sim.world.client import Client
 from tests.sim.world.keys import storage_key
 from tests.unit.core.builders import record, stamp, tombstone, version, write_id
 
+pytestmark = pytest.mark.slow
+
 
 def test_duplicate_of_a_superseded_write_may_survive_until_replicas_merge_again(seed: int) -> None:
     """One replica saw a write superseded, and each of the other two holds an attempt of it."""
@@ -57,7 +59,6 @@ def test_duplicate_of_a_superseded_write_may_survive_until_replicas_merge_again(
     check_phase(world.cluster)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("n", "lacks"), [(1, 0), (1, 1), (2, 1), (2, 2), (3, 0)])
 def test_only_replicas_of_a_keyspace_with_lower_n_may_lack_the_floor_of_a_reaped_delete(
     seed: int, n: int, lacks: int

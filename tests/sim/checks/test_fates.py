@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.duplicates import (
     WriteIdentity,
@@ -16,6 +18,8 @@ from kvnode.core.versions.hlc import Timestamp
 from tests.sim.checks.stores import WriteOutcomes
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+
+pytestmark = pytest.mark.slow
 
 KEY, OTHER = encode_key("default", b"k"), encode_key("default", b"other")
 

@@ -21,6 +21,8 @@ from tests.sim.world.cluster import PARTITIONS, Cluster
 from tests.sim.world.keys import storage_key
 from tests.sim.world.touching import touch
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[3] / "docs" / "guarantees.md").read_text()
 PROMISES, EXCEPTIONS = PAGE.split("\n## Exceptions\n")
 OVERVIEW, PROMISES = PROMISES.split("\n## Durability\n")

@@ -21,6 +21,8 @@ from tests.sim.checks.story import Broken
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 NAME = encode_key("default", b"k")
 
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sim.checks.staged import (
     NAME,
     World,
 )
 from tests.unit.core.builders import record, version
+
+pytestmark = pytest.mark.slow
 
 
 def test_event_log_lists_every_event_in_order(seed: int) -> None:

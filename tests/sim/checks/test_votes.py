@@ -17,6 +17,8 @@ from tests.sim.checks.votes import Votes
 from tests.sim.scenarios.clusters import cluster_of, is_still
 from tests.support.core.topologies import born
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 FIRST, SECOND = Round(1, 7), Round(2, 5)
 

@@ -32,6 +32,8 @@ from tests.sim.bugs.planted import Mutant, Place, planted
 from tests.sim.run import run
 from tests.sim.workloads.plan import Plan
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path(__file__).parent
 PLANS = sorted(FOLDER.glob("*.json"))
 

@@ -19,6 +19,8 @@ from tests.sim.scenarios.clusters import until
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 KEYS = [b"key %d" % each for each in range(40)]
 DEFAULT = Keyspace(name="default", sloppy=False)
@@ -89,7 +91,6 @@ def check_well(cluster: Cluster) -> None:
     end_well(cluster, [(keyspace.name, key) for keyspace in cluster.keyspaces for key in KEYS])
 
 
-@pytest.mark.slow
 def test_replication_factor_is_raised_and_lowered_under_load(seed: int) -> None:
     cluster = filled(seed)
     for n, quorum in ((5, 3), (2, 2), (4, 3)):
@@ -102,7 +103,6 @@ def test_replication_factor_is_raised_and_lowered_under_load(seed: int) -> None:
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_raising_n_copies_data_to_nodes_that_already_replicate_another_keyspace(seed: int) -> None:
     """Their node clocks cover writes that they never stored, which must not pass as superseded."""
     cluster = filled(seed, DEFAULT, ONE)
@@ -117,7 +117,6 @@ def test_raising_n_copies_data_to_nodes_that_already_replicate_another_keyspace(
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_lowering_r_to_one_waits_for_a_replica_that_missed_writes(seed: int) -> None:
     cluster = filled(seed)
     cluster.hosts[2].kill()
@@ -135,7 +134,6 @@ def test_lowering_r_to_one_waits_for_a_replica_that_missed_writes(seed: int) -> 
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_raising_n_completes_after_a_new_replica_is_killed_and_wiped(seed: int) -> None:
     cluster = filled(seed)
     alter(cluster, n=5)
@@ -148,7 +146,6 @@ def test_raising_n_completes_after_a_new_replica_is_killed_and_wiped(seed: int) 
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_lowering_n_loses_nothing_when_a_remaining_replica_is_wiped(
     seed: int,
 ) -> None:
@@ -162,7 +159,6 @@ def test_lowering_n_loses_nothing_when_a_remaining_replica_is_wiped(
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_cancelling_and_repeating_a_change_of_n_leaves_no_stale_data(seed: int) -> None:
     cluster = filled(seed, DEFAULT, ONE)
     for _ in range(3):
@@ -177,7 +173,6 @@ def test_cancelling_and_repeating_a_change_of_n_leaves_no_stale_data(seed: int) 
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_two_nodes_keep_serving_and_lower_n_after_the_third_is_lost(seed: int) -> None:
     """Lowering n to 2 when only two nodes remain does not wait for the lost node."""
     cluster = filled(seed, nodes=3)
@@ -191,7 +186,6 @@ def test_two_nodes_keep_serving_and_lower_n_after_the_third_is_lost(seed: int) -
     check_well(cluster)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(3, 5), (5, 3)])
 def test_node_that_was_down_during_a_change_of_n_catches_up(
     seed: int, before: int, after: int

@@ -14,11 +14,12 @@ from tests.sim.world import cluster as world
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 KEYS = [b"%d" % number for number in range(240)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("slice_", [512, 16])
 def test_wiped_node_is_refilled_by_streaming_while_clients_write(
     seed: int, slice_: int, monkeypatch: pytest.MonkeyPatch
@@ -43,7 +44,6 @@ def test_wiped_node_is_refilled_by_streaming_while_clients_write(
     end_well(cluster, [("default", key) for key in KEYS])
 
 
-@pytest.mark.slow
 def test_streaming_is_throttled_when_the_source_nodes_serve_clients(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,8 @@ from tests.sim.checks.history import OK
 from tests.sim.scenarios.stage import is_exchange
 from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stage():

@@ -29,6 +29,8 @@ from tests.sim.checks.story import Broken
 from tests.sim.workloads.passing import EXTRA, _Caller
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 MADE = CreateKeyspace(EXTRA, {"sloppy": True})
 DROPPED = DropKeyspace(EXTRA)
@@ -74,7 +76,6 @@ def go_on(cluster: Cluster) -> None:
     use(cluster)
 
 
-@pytest.mark.slow
 def test_recreated_keyspace_neither_returns_nor_keeps_data_of_the_dropped_one(seed: int) -> None:
     cluster = cluster_of(seed)
     go_on(cluster)
@@ -88,7 +89,6 @@ def test_recreated_keyspace_neither_returns_nor_keeps_data_of_the_dropped_one(se
     )
 
 
-@pytest.mark.slow
 def test_hash_trees_stay_correct_on_a_node_that_learns_of_an_alter_and_a_drop_at_once(
     seed: int,
 ) -> None:
@@ -104,7 +104,6 @@ def test_hash_trees_stay_correct_on_a_node_that_learns_of_an_alter_and_a_drop_at
     assert remains(cluster) == ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "meanwhile", [SetNode("n4", None, None, 0.0), AlterKeyspace(EXTRA, {"n": 4})]
 )
@@ -127,7 +126,6 @@ def test_flushes_while_data_moves_and_a_node_is_down_leave_nothing_behind(seed, 
     assert entries(cluster, Family.RECORDS)  # of the current generation
 
 
-@pytest.mark.slow
 def test_cleanup_of_a_dropped_keyspace_resumes_after_a_crash(seed: int) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, MADE)
@@ -141,7 +139,6 @@ def test_cleanup_of_a_dropped_keyspace_resumes_after_a_crash(seed: int) -> None:
     assert entries(cluster, Family.RECORDS) == 0
 
 
-@pytest.mark.slow
 def test_checker_detects_data_of_a_dropped_keyspace_in_the_recreated_one(seed: int) -> None:
     with planted(MUTANTS["a recreated keyspace has the old records"]):
         cluster = cluster_of(seed)

@@ -13,6 +13,8 @@ from tests.sim.scenarios.clusters import KEY, NAME, cluster_of, held, sloppy_clu
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 SIBLINGS = Keyspace(name="default", sloppy=False, resolve=Resolve.SIBLINGS)
 
 
@@ -57,7 +59,6 @@ def test_two_attempts_of_one_put_are_read_as_one_value(seed: int) -> None:
     assert Client(cluster, 1).get(KEY, at=a, r=3).values == {b"old"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("us", [10_000_000, 600_000_000])
 def test_client_restored_from_a_memory_snapshot_loses_no_put(seed: int, us: int) -> None:
     cluster = cluster_of(seed)

@@ -15,6 +15,8 @@ from tests.sim.scenarios.clusters import kept_for, pending, sloppy_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 
 
@@ -24,7 +26,6 @@ def held(cluster: Cluster, node: NodeNumber, name: StorageKey) -> Record:
     return decode(name, data) if data else EMPTY
 
 
-@pytest.mark.slow
 def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None:
     """Fallback nodes hold an old put for two replicas, which end up with it and the delete.
 
@@ -73,7 +74,6 @@ def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None
     assert (read.outcome, read.value) == (OK, None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ttl_s", [0, 35, 80, 300], ids=["deleted", "over", "expired", "alive"])
 def test_write_older_than_a_reaped_delete_is_removed_only_with_proof_or_as_superseded(
     seed: int, ttl_s: int

@@ -11,8 +11,9 @@ from tests.sim.scenarios.clusters import STRICT, cluster_of, converge
 from tests.sim.world.client import Client
 from tests.sim.world.keys import storage_key
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_a_replica_that_missed_entries_of_a_large_collection_is_repaired(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

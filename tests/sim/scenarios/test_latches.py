@@ -7,6 +7,7 @@ from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, st
 from tests.sim.workloads.latch_workload import SECOND_US, LatchWorkload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("part_size", [2, requester.PART_LATCHES_MAX])
 def test_latches_exclude_make_progress_and_do_not_leak(seed, nodes, part_size, monkeypatch):

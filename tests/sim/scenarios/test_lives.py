@@ -18,6 +18,8 @@ from tests.sim.scenarios.clusters import KEY, NAME, cluster_of, relink
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 def written_in(
     cluster: Cluster, incarnation: int, *, but: NodeNumber = 0, is_delete: bool = False
@@ -54,7 +56,6 @@ def cluster(seed: int, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return made
 
 
-@pytest.mark.slow
 def test_session_keeps_reading_while_the_oldest_actors_are_pruned_from_the_context(
     cluster: Cluster,
 ) -> None:
@@ -68,7 +69,6 @@ def test_session_keeps_reading_while_the_oldest_actors_are_pruned_from_the_conte
     assert (last.outcome, last.value) == (OK, b"v%d" % incarnation)
 
 
-@pytest.mark.slow
 def test_replica_that_missed_more_actors_than_a_context_holds_converges(cluster: Cluster) -> None:
     away = cluster.owners(NAME)[2]
     written_in(cluster, 1)

@@ -24,6 +24,8 @@ from tests.sim.world import disk
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 KEYS = [b"k%d" % number for number in range(200)]
 THREE = Keyspace(name="default", n=3, r=2, w=2, sloppy=False)
@@ -93,13 +95,11 @@ BUGS: dict[Scenario, Callable[[], list[Place]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", BUGS, ids=lambda each: each.__name__)
 def test_lost_disk_scenario_passes(scenario: Scenario, seed: int) -> None:
     scenario(seed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", BUGS, ids=lambda each: each.__name__)
 def test_lost_disk_scenario_fails_with_its_bug_planted(scenario: Scenario, seed: int) -> None:
     bug = Mutant(scenario.__name__, "as it was", BUGS[scenario])
@@ -107,7 +107,6 @@ def test_lost_disk_scenario_fails_with_its_bug_planted(scenario: Scenario, seed:
         scenario(seed)
 
 
-@pytest.mark.slow
 def test_reaped_key_stays_deleted_after_all_replicas_reset_their_node_clocks(seed: int) -> None:
     cluster = Cluster(seed, nodes=3, keyspace=replace(THREE, durability=Durability.PERIODIC))
     cluster.run(S)

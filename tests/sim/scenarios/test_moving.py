@@ -15,6 +15,8 @@ from tests.sim.scenarios.clusters import STRICT, cluster_of, until
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 SECOND_US = 1_000_000
 KEYS = [b"key %d" % each for each in range(60)]
 WEIGHED = 5
@@ -61,7 +63,6 @@ def newcomer_of(cluster: Cluster) -> int:
     return cluster.topology.pending_replicas(cluster.topology.transfers[0].partition)[0]
 
 
-@pytest.mark.slow
 def test_rebalancing_leaves_no_data_on_former_replicas(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
@@ -73,7 +74,6 @@ def test_rebalancing_leaves_no_data_on_former_replicas(seed: int) -> None:
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_transfer_resumes_after_its_pending_replica_is_killed_and_restarted(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
@@ -86,7 +86,6 @@ def test_transfer_resumes_after_its_pending_replica_is_killed_and_restarted(seed
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_transfer_starts_over_after_its_pending_replica_is_wiped(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
@@ -98,7 +97,6 @@ def test_transfer_starts_over_after_its_pending_replica_is_wiped(seed: int) -> N
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_node_that_lost_and_regained_a_partition_while_down_starts_a_new_term(
     seed: int,
 ) -> None:
@@ -120,7 +118,6 @@ def test_node_that_lost_and_regained_a_partition_while_down_starts_a_new_term(
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_hints_reach_the_new_replicas_after_rebalancing(seed: int) -> None:
     """A former replica may hold the only copy of a write other than its hint."""
     cluster = filled(seed, Keyspace(name="default", sloppy=True))
@@ -135,7 +132,6 @@ def test_hints_reach_the_new_replicas_after_rebalancing(seed: int) -> None:
     check_well(cluster)
 
 
-@pytest.mark.slow
 def test_no_operation_fails_during_repeated_rebalancing(seed: int) -> None:
     cluster = filled(seed)
     client, chance = Client(cluster, 1), cluster.chance("moving")

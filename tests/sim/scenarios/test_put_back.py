@@ -20,6 +20,8 @@ from tests.sim.scenarios.clusters import KEY, NAME, cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 NEW = b"written since"
 
 
@@ -135,7 +137,6 @@ def test_checker_detects_a_session_that_gives_up_a_write_still_held_as_a_hint(se
         client.get(KEY)
 
 
-@pytest.mark.slow
 def test_session_does_not_give_up_a_write_that_only_a_leaving_replica_has(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     client = Client(cluster, 0)

@@ -22,6 +22,8 @@ from tests.sim.scenarios.clusters import KEY, NAME, answer, cluster_of, held, lo
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 MINUTE_US = 60_000_000
 ANY_RULE = pytest.mark.parametrize("resolve", [Resolve.MAJORITY, Resolve.NEWEST])
 
@@ -47,7 +49,6 @@ def alive(cluster: Cluster) -> list[bytes]:
     return first
 
 
-@pytest.mark.slow
 @ANY_RULE
 def test_sibling_hidden_from_a_reader_survives_its_put_until_it_is_logged(
     seed: int, resolve: Resolve
@@ -121,7 +122,6 @@ def change_again_and_again(client: Client, times: int, writes: list[Write]) -> N
     client.get(KEY, wait=False, then=change)
 
 
-@pytest.mark.slow
 def test_contended_read_modify_write_succeeds_and_loses_no_write_silently(
     seed: int,
 ) -> None:

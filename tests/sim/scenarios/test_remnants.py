@@ -5,6 +5,8 @@ import pytest
 from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, NAME, TypedStage, staging
 from tests.sim.world.redis_front import Connection
 
+pytestmark = pytest.mark.slow
+
 
 def send(stage, node, line):
     """Send a command, and return the list that receives its reply."""

@@ -12,6 +12,8 @@ from tests.sim.scenarios.stage import is_exchange
 from tests.sim.scenarios.typed_stage import KEY, TypedStage, staging
 from tests.sim.world.redis_front import Connection
 
+pytestmark = pytest.mark.slow
+
 MANY = 2 * SCANNED_MEMBERS + 40
 MIDDLE = MANY // 2
 NUMBERS = " ".join(map(str, range(MANY)))

@@ -17,6 +17,8 @@ from tests.sim.scenarios.clusters import MS, S, idle_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 LONGEST_US = 600 * MS
 """An unresponsive node is suspected within 400 ms, and gets 100 ms more if no other is left."""
 CHANGES = (AddNode("n6", "sim:6"), RemoveNode("n2"), SetNode("n3", weight=2.0))
@@ -32,7 +34,6 @@ FAULTS: dict[str, tuple[Act, Act]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_latency_stays_low_during_rebalancing_with_a_node_unreachable(
     seed: int, fault: str

@@ -11,6 +11,8 @@ from tests.sim.scenarios.clusters import KEY, deliver_hints, held, places, slopp
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 DAY_MS = 86_400_000
 YEAR_MS = 365 * DAY_MS
@@ -29,7 +31,6 @@ def have_a_wrong_clock(cluster: Cluster, node: NodeNumber, *, is_cut: bool, us: 
     cluster.hosts[node].set_clock(0)
 
 
-@pytest.mark.slow
 @cut_or_not
 @pytest.mark.parametrize("owner", [0, 1, 2])
 def test_clock_that_jumps_ahead_does_not_expire_values_on_other_nodes(
@@ -45,7 +46,6 @@ def test_clock_that_jumps_ahead_does_not_expire_values_on_other_nodes(
     assert (read.outcome, read.value) == (OK, b"v")
 
 
-@pytest.mark.slow
 @cut_or_not
 def test_a_clock_that_jumps_ahead_purges_no_conflict_log(seed: int, is_cut: bool) -> None:
     cluster = sloppy_cluster_of(seed, keyspace=Keyspace(name="default"))
@@ -59,7 +59,6 @@ def test_a_clock_that_jumps_ahead_purges_no_conflict_log(seed: int, is_cut: bool
     assert cluster.hosts[a].entries()
 
 
-@pytest.mark.slow
 @cut_or_not
 def test_node_evaluates_expiry_correctly_after_its_clock_is_corrected(
     seed: int, is_cut: bool
@@ -78,7 +77,6 @@ def test_node_evaluates_expiry_correctly_after_its_clock_is_corrected(
     assert (read.outcome, read.value) == (OK, b"v")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [30_000, 300_000, YEAR_MS])
 def test_short_ttl_does_not_expire_early_when_another_node_has_a_fast_clock(
     seed: int, ahead_ms: int
@@ -96,7 +94,6 @@ def test_short_ttl_does_not_expire_early_when_another_node_has_a_fast_clock(
         cluster.run(5 * S)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("timeout_s", [28, 200])
 @pytest.mark.parametrize(
     ("clock_ms", "lag_ms"), [(40_000, 0), (0, 40_000)], ids=["a node ahead", "a client behind"]

@@ -17,6 +17,8 @@ from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.keys import storage_key
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 KEYS = [b"key %d" % each for each in range(20)]
 
@@ -45,7 +47,6 @@ def run_until_still(world: Cluster) -> None:
     assert world.run(120 * S, until=is_still), world.topology
 
 
-@pytest.mark.slow
 def test_operator_adds_replaces_swaps_and_removes_nodes_without_data_loss(seed: int) -> None:
     world, operator, client = begin(seed)
     chance = random.Random(seed)
@@ -107,7 +108,6 @@ def test_operator_restarts_a_lost_node_whose_removal_is_refused(seed: int) -> No
     assert not operator.lost
 
 
-@pytest.mark.slow
 def test_operator_resumes_paused_rebalancing_in_the_healing_phase(seed: int) -> None:
     world, operator, _ = begin(seed)
     chance = random.Random(seed)
@@ -138,7 +138,6 @@ def test_operator_restores_replicas_missing_after_a_cancel_in_the_healing_phase(
     assert not any(0 in row for row in world.topology.owner_numbers)
 
 
-@pytest.mark.slow
 def test_operator_requests_only_one_change_with_a_joining_node_at_a_time(seed: int) -> None:
     world, operator, _ = begin(seed)
     chance = random.Random(seed)
@@ -157,7 +156,6 @@ def test_operator_requests_only_one_change_with_a_joining_node_at_a_time(seed: i
     assert {*world.hosts} == {2, 3, 4, 5, 6, 7}
 
 
-@pytest.mark.slow
 def test_operator_recovers_consensus_after_too_many_voters_are_wiped(seed: int) -> None:
     world = Cluster(seed, nodes=4)
     world.run(S)

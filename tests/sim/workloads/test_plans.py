@@ -19,8 +19,9 @@ from tests.sim.workloads.generate import (
 )
 from tests.sim.workloads.plan import Plan
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize(
     "seed",
     [*range(20), *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3), CLEANUP_SEEDS, TYPED_SEEDS],

@@ -11,10 +11,11 @@ from tests.sim.bugs.registry import MUTANTS
 from tests.sim.run import Running, run
 from tests.sim.workloads.generate import generate
 
+pytestmark = pytest.mark.slow
+
 BUG = MUTANTS["settling without the fence"]
 
 
-@pytest.mark.slow
 def test_writes_race_with_conflict_resolution_only_with_the_rivals_knob() -> None:
     plan = generate(BUG.seed)
     running = Running(plan)
@@ -25,7 +26,6 @@ def test_writes_race_with_conflict_resolution_only_with_the_rivals_knob() -> Non
     assert Running(replace(plan, knobs=others)).rivals is None
 
 
-@pytest.mark.slow
 def test_racing_writes_detect_a_prune_without_the_fence() -> None:
     plan = generate(BUG.seed)
     assert run(plan).violation is None

@@ -16,6 +16,8 @@ from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.keys import storage_key
 
+pytestmark = pytest.mark.slow
+
 SETS = Keyspace(name="default", sloppy=False, resolve=Resolve.SIBLINGS)
 
 
@@ -30,7 +32,6 @@ def item(name: str, kind: str, client: int = 0) -> Operation:
     return Operation(id=name, at_us=0, client=client, kind=kind, keyspace="default", key="k")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(KINDS))
 def test_every_kind_of_operation_succeeds_in_a_healthy_cluster(seed: int, kind: str) -> None:
     cluster, workloads = workloads_of(seed)

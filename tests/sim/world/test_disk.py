@@ -11,6 +11,8 @@ from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced
 from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.world.disk import Disk
 
+pytestmark = pytest.mark.slow
+
 
 def put(disk: Disk, number: int, *, size: int = 10) -> None:
     batch = WriteBatch()

@@ -20,6 +20,8 @@ from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.faults import KINDS, Faults
 
+pytestmark = pytest.mark.slow
+
 NODES = 5
 KEY = b"k"
 NAME = encode_key("default", KEY)
@@ -54,7 +56,6 @@ def state(cluster: Cluster) -> list[tuple[object, ...]]:
     return [*links(cluster), *hosts]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(KINDS))
 def test_ended_fault_leaves_links_and_nodes_as_they_were(seed: int, kind: str) -> None:
     cluster, clients, faults = world_of(seed)
@@ -72,7 +73,6 @@ def test_ended_fault_leaves_links_and_nodes_as_they_were(seed: int, kind: str) -
     assert clients[1].get(KEY).value == b"v"
 
 
-@pytest.mark.slow
 def test_epoch_fault_sometimes_changes_n_of_the_temporary_keyspace() -> None:
     def is_altered(seed: int) -> bool:
         cluster, _, faults = world_of(seed)
@@ -165,7 +165,6 @@ def test_random_choices_of_one_power_loss_do_not_affect_a_later_one(seed: int) -
     assert left_later(100_000, 200_000) == left_later(200_000)
 
 
-@pytest.mark.slow
 def test_second_disk_is_not_damaged_until_the_first_is_repaired(seed: int) -> None:
     cluster, clients, faults = world_of(seed)
     assert clients[0].put(KEY, b"v").outcome == OK
@@ -238,7 +237,6 @@ def begin_duplicate(faults: Faults) -> None:
     assert faults.begin(Fault(id="f0", at_us=0, kind="duplicate", args=args, for_us=1_000_000))
 
 
-@pytest.mark.slow
 def test_copied_node_that_keeps_running_alongside_its_original_is_a_violation(seed: int) -> None:
     with planted(MUTANTS["a copied data directory accepted"]):
         cluster, _, faults = world_of(seed)

@@ -23,6 +23,8 @@ from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.transport import Dialler, Transport
 
+pytestmark = pytest.mark.slow
+
 MS, S = 1_000, 1_000_000
 ROOT = Path(__file__).parents[3]
 
@@ -48,7 +50,6 @@ def unproven(cluster: Cluster, node: NodeNumber) -> int:
     return len(incarnation.replica.proofs.unproven)
 
 
-@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process(seed: int) -> None:
     traces = set()
     for hash_seed in ("0", "4242"):
@@ -230,7 +231,6 @@ def test_node_with_a_full_disk_catches_up_once_space_is_free(seed: int) -> None:
     assert holds(cluster, a, b"v")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["is_exhausted", "is_stalled"])
 def test_node_that_can_store_nothing_does_not_delay_operations(seed: int, trouble: str) -> None:
     cluster = cluster_of(seed)
