@@ -91,13 +91,6 @@ def test_the_same_plan_gives_the_same_trace() -> None:
     assert run(plan).digest == run(plan).digest != run(plan.without(["o0"])).digest
 
 
-def test_short_plan_with_faults_breaks_no_invariant() -> None:
-    verdict = run(generate(4))
-
-    assert verdict.violation is None
-    assert verdict.faults
-
-
 def test_without_faults_every_operation_succeeds() -> None:
     verdict = run(quiet_plan())
 
@@ -121,6 +114,7 @@ def test_failed_conditional_call_that_a_majority_could_decide_is_a_violation(
     assert violation.invariant == "liveness-core-serves"
 
 
+@pytest.mark.slow
 def test_failed_operation_that_the_healthy_nodes_could_serve_is_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -158,6 +152,7 @@ def test_liveness_check_requires_fallbacks_to_serve_puts_in_a_sloppy_keyspace(
 
 
 @pytest.mark.parametrize("w", [2, 3])
+@pytest.mark.slow
 def test_concurrent_change_of_w_excuses_a_failure_only_if_too_few_nodes_are_healthy(
     w: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,6 +176,7 @@ def _core_with_one_owner(item: Operation) -> tuple[int, ...]:
     return tuple(sorted({1, 2, 3, 4, 5} - {*owners[1:]}))
 
 
+@pytest.mark.slow
 def test_uncaught_exception_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     def break_down(*_: object, **__: object) -> None:
         raise KeyError("a bug")

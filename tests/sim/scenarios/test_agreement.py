@@ -83,6 +83,7 @@ def test_node_exits_if_it_cannot_sync_a_decided_topology(
     assert host.why_ended.startswith("StorageFenced")
 
 
+@pytest.mark.slow
 def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     cluster = idle_cluster_of(seed)
     host = cluster.hosts[3]
@@ -102,6 +103,7 @@ def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
 
 
+@pytest.mark.slow
 def test_dropped_and_recreated_keyspace_gets_a_new_generation(seed: int) -> None:
     cluster = idle_cluster_of(seed)
     for number, change in enumerate((CARTS, DropKeyspace("carts"), CARTS)):

@@ -299,6 +299,7 @@ def test_wiped_node_does_not_count_towards_r_until_it_has_caught_up(seed: int) -
         assert reader(cluster, at).get(name, at=c).value == b"v " + name
 
 
+@pytest.mark.slow
 def test_power_lost_everywhere_loses_no_write_and_needs_no_operator(
     seed: int,
 ) -> None:

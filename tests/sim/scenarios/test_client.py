@@ -91,6 +91,7 @@ def test_get_ends_by_its_deadline_when_every_node_is_paused(
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.slow
 def test_session_does_not_wait_for_a_partitioned_write_that_only_another_session_saw(
     seed: int, *, is_shared: bool
 ) -> None:
@@ -116,6 +117,7 @@ def test_session_does_not_wait_for_a_partitioned_write_that_only_another_session
     assert again.outcome == (FAILED if is_shared else OK)
 
 
+@pytest.mark.slow
 def test_overflowed_session_may_read_a_value_that_it_had_replaced(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,6 +93,7 @@ def test_tombstone_that_is_never_reaped_is_a_violation(monkeypatch):
         workloads_on(stage).check_healed(stage.client(*stage.nodes))
 
 
+@pytest.mark.slow
 def test_promise_without_any_conditional_call_is_a_violation():
     cluster = Cluster(1, nodes=3)
     cluster.hosts[1].incarnation.replica.marks.raise_promise(0, make_ballot(1, 1, 1), 0)
@@ -102,6 +103,7 @@ def test_promise_without_any_conditional_call_is_a_violation():
 
 
 @pytest.mark.parametrize("value", [b"x", b"never written"])
+@pytest.mark.slow
 def test_plain_get_of_a_deleted_or_unwritten_value_is_a_violation(value):
     stage = ConditionalStage()
     for request in (CREATE, DELETE):
@@ -135,6 +137,7 @@ def read_replaced_value(stage, key, version, monkeypatch):
         ("is stored as a hint", True, True),
     ],
 )
+@pytest.mark.slow
 def test_missed_plain_put_is_excused_only_if_it_met_a_failure_or_overlapped_a_call(
     put, has_faults, is_excused, monkeypatch
 ):

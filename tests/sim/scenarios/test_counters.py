@@ -36,6 +36,7 @@ def test_concurrent_increments_at_different_nodes_each_count_once() -> None:
     assert {each.outcome for each in counters.added["default", "#k"]} == {OK}
 
 
+@pytest.mark.slow
 def test_increments_on_both_sides_of_a_network_partition_each_count_once() -> None:
     sloppy = Keyspace(name="default", sloppy=True)
     world = Cluster(4, nodes=5, keyspaces=[sloppy])
@@ -66,6 +67,7 @@ def test_increments_on_both_sides_of_a_network_partition_each_count_once() -> No
 
 
 @pytest.mark.parametrize("value", [b"0", None])
+@pytest.mark.slow
 def test_put_or_delete_resets_a_counter_and_keeps_later_increments(
     value: bytes | None,
 ) -> None:
@@ -110,6 +112,7 @@ def test_increment_result_may_miss_an_earlier_one_only_if_a_replica_is_unproven(
     assert [each.outcome for each in counters.added["default", "#k"]] == [OK, OK]
 
 
+@pytest.mark.slow
 def test_checker_detects_a_counted_increment_that_was_reported_as_not_applied() -> None:
     world = Cluster(3, nodes=5)
     counters = counted(world, [Client(world, 1)], 3)

@@ -101,6 +101,7 @@ def test_batch_is_read_in_one_hop_except_for_the_key_whose_digests_differ(seed: 
     assert in_one_hop == len(reads) - 1
 
 
+@pytest.mark.slow
 def test_checker_detects_a_batch_read_that_skips_the_digest_comparison(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +110,7 @@ def test_checker_detects_a_batch_read_that_skips_the_digest_comparison(
         read_together(seed)
 
 
+@pytest.mark.slow
 def test_unproven_replica_does_not_count_towards_a_direct_read(seed: int) -> None:
     cluster = cluster_of(seed)
     client = client_of(cluster)
@@ -125,6 +127,7 @@ def test_unproven_replica_does_not_count_towards_a_direct_read(seed: int) -> Non
     assert (other.get(KEY, at=first).value, direct(other)) == (b"v", 0)
 
 
+@pytest.mark.slow
 def test_direct_read_uses_another_replica_when_one_does_not_respond(seed: int) -> None:
     cluster = cluster_of(seed)
     client = client_of(cluster)
@@ -137,6 +140,7 @@ def test_direct_read_uses_another_replica_when_one_does_not_respond(seed: int) -
     assert direct(client) == 1
 
 
+@pytest.mark.slow
 def test_direct_read_with_r_3_is_not_satisfied_by_two_replicas(seed: int) -> None:
     cluster = cluster_of(seed)
     client = client_of(cluster)
@@ -149,6 +153,7 @@ def test_direct_read_with_r_3_is_not_satisfied_by_two_replicas(seed: int) -> Non
     assert direct(client) == 0
 
 
+@pytest.mark.slow
 def test_read_is_coordinated_when_agreeing_replicas_lack_the_write_of_its_session(
     seed: int,
 ) -> None:
@@ -162,6 +167,7 @@ def test_read_is_coordinated_when_agreeing_replicas_lack_the_write_of_its_sessio
     assert direct(client) == 0
 
 
+@pytest.mark.slow
 def test_reads_are_coordinated_when_nodes_do_not_support_digests(seed: int) -> None:
     cluster = Cluster(seed)
     client = client_of(cluster)

@@ -53,6 +53,7 @@ def test_running_command_replaces_the_latch_that_a_restarted_replica_has_forgott
     assert (first.reply, second.reply) == (1, 0)
 
 
+@pytest.mark.slow
 def test_both_sides_of_a_partition_write_and_only_the_minority_reports_it(caplog):
     with staging():
         stage = TypedStage(nodes=5, isolates=True)

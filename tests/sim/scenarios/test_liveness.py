@@ -102,6 +102,7 @@ def test_restarted_node_is_marked_up_within_milliseconds(seed: int) -> None:
 
 
 @pytest.mark.parametrize("one_way", [False, True])
+@pytest.mark.slow
 def test_isolated_node_is_marked_down_by_all_within_two_seconds(seed: int, one_way: bool) -> None:
     cluster = idle_cluster_of(seed)
     for other in (1, 2, 4, 5):
@@ -113,6 +114,7 @@ def test_isolated_node_is_marked_down_by_all_within_two_seconds(seed: int, one_w
     )
 
 
+@pytest.mark.slow
 def test_all_nodes_are_marked_up_within_a_second_after_a_partition_heals(seed: int) -> None:
     cluster = idle_cluster_of(seed)
     cluster.isolate(3)
@@ -154,6 +156,7 @@ def test_lossy_links_change_a_peer_state_at_most_three_times_a_minute(
         assert most_in_a_minute(cluster, begun) <= 3, cluster.seed
 
 
+@pytest.mark.slow
 def test_requests_to_an_unresponsive_replica_fail_over_after_failover_ms(seed: int) -> None:
     cluster = idle_cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
@@ -168,6 +171,7 @@ def test_requests_to_an_unresponsive_replica_fail_over_after_failover_ms(seed: i
     assert cluster.now_us - begun <= 500 * MS
 
 
+@pytest.mark.slow
 def test_isolated_node_suspects_peers_after_failover_ms_despite_earlier_slow_links(
     seed: int,
 ) -> None:

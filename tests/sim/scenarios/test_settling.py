@@ -106,6 +106,7 @@ def test_losing_sibling_moves_to_the_conflict_logs_and_reads_are_unchanged(seed:
         )
 
 
+@pytest.mark.slow
 def test_equal_values_with_different_expiry_are_a_conflict_and_one_is_logged(seed: int) -> None:
     """Otherwise an expired duplicate could hide a permanent value forever, with no log entry."""
     cluster = cluster_of(seed)
@@ -137,6 +138,7 @@ def test_conflicts_restored_from_a_backup_are_acknowledged_only_once_durable(see
     assert host.entries() == [older, entry]
 
 
+@pytest.mark.slow
 def test_conflict_that_was_never_read_is_resolved_too(seed: int) -> None:
     cluster, _ = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
@@ -215,6 +217,7 @@ def nothing_is_lost(cluster: Cluster) -> bool:
     return b"A" in live(cluster) and (b"B" in live(cluster) or times >= cluster.keyspace.w)
 
 
+@pytest.mark.slow
 def test_prune_addressed_to_an_earlier_incarnation_is_ignored(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
@@ -234,6 +237,7 @@ def test_prune_addressed_to_an_earlier_incarnation_is_ignored(seed: int) -> None
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
 
 
+@pytest.mark.slow
 def test_prune_sent_before_the_replicas_changed_is_ignored(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
@@ -417,6 +421,7 @@ def newest_conflict(seed: int) -> tuple[Cluster, list[NodeNumber]]:
     return cluster, owners
 
 
+@pytest.mark.slow
 def test_prunes_overtaken_by_a_write_are_ignored(seed: int) -> None:
     cluster, owners = stale_prunes(seed)
     assert answer(cluster) == b"A"

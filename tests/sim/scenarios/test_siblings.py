@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvclient._calls import responses
 from kvclient.errors import MultipleValues
 from kvclient.results import Record
@@ -87,6 +89,7 @@ def test_newer_concurrent_delete_does_not_hide_a_sibling_value(seed: int) -> Non
     }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_expired_sibling_is_not_returned_for_merging(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=SIBLINGS)
     (one, before), (other, also_before) = two_who_have_read(cluster)

@@ -90,6 +90,7 @@ def test_checker_accepts_the_votes_of_a_touched_version_after_many_other_attempt
     assert touch(ada, b"k", 10_000, at=second).outcome == OK
 
 
+@pytest.mark.slow
 def test_checker_detects_two_concurrent_touches_that_both_survive() -> None:
     """After the shorter TTL has passed, the value would be both expired and live."""
     both_stay = Mutant("", "", lambda: everywhere(keep_latest_touch, lambda kept, held: {}), "")
@@ -109,6 +110,7 @@ def test_checker_detects_two_concurrent_touches_that_both_survive() -> None:
             ada.get(key)
 
 
+@pytest.mark.slow
 def test_touch_across_a_network_partition_does_not_resurrect_a_deleted_value() -> None:
     world = Cluster(3, nodes=5, keyspaces=[Keyspace(name="default", sloppy=True)])
     ada, bob = Client(world, 1), Client(world, 2)
@@ -134,6 +136,7 @@ def test_touch_across_a_network_partition_does_not_resurrect_a_deleted_value() -
     assert reader.get(b"k").value is None
 
 
+@pytest.mark.slow
 def test_touch_succeeds_through_any_node() -> None:
     world = Cluster(4, nodes=5)
     ada = Client(world, 1)

@@ -62,6 +62,7 @@ def test_checker_detects_a_sweep_that_hides_a_later_string(stage, monkeypatch):
         stage.call(1, f"GET {KEY}")
 
 
+@pytest.mark.slow
 def test_expire_succeeds_if_only_its_check_for_an_empty_key_fails():
     with staging():
         stage = TypedStage(nodes=5)
