@@ -75,6 +75,7 @@ def read(prepare, *, r: int, is_replica: bool, loses_peer: bool):
     return cluster.results.get(1_000), cluster.sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", [*CALM, large, missed_by_one, stale, damaged, slow])
 @pytest.mark.parametrize("r", [1, 2, 3])
 def test_result_and_messages_are_those_of_a_general_read(monkeypatch, prepare, r) -> None:

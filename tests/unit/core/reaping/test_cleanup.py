@@ -76,6 +76,7 @@ def test_nothing_is_cleaned_up_while_a_member_runs_an_older_release() -> None:
     assert world.run(ENOUGH_US, until=lambda: is_purged(world))
 
 
+@pytest.mark.slow
 def test_cleanup_waits_for_a_member_that_is_no_replica() -> None:
     world, _ = deleted(nodes=4)
     world.isolate(next(node for node in world.hosts if node not in world.owners(STORED)))

@@ -42,6 +42,7 @@ from tests.unit.core.builders import (
 )
 
 
+@pytest.mark.slow
 def test_key_can_be_written_across_any_number_of_incarnations() -> None:
     owner = ReplicaRig()
     for life in range(1, CONTEXT_ENTRIES_MAX + 20):

@@ -67,6 +67,7 @@ class SummaryCacheRig:
         return self.ask(*arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slice_keys", [1, 3, 100])
 def test_answers_are_exact_whenever_records_change(rng, monkeypatch, slice_keys):
     monkeypatch.setattr(cache, "SUMMARY_SLICE", slice_keys)

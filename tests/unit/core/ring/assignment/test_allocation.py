@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -78,6 +79,7 @@ def test_the_mixed_order_puts_neighbours_far_apart() -> None:
     assert min(gaps) > 64
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_every_table_with_nearly_equal_rows_can_be_filled(data: st.DataObject) -> None:
     rows = data.draw(st.integers(1, 24))
