@@ -20,6 +20,8 @@ from kvproto.tls import TLS
 from tests.support.certificates import Authority, encrypt
 from tests.support.openssl import OwnAuthority, needs_openssl
 
+pytestmark = pytest.mark.slow
+
 FILE = """# ours
 [cluster]
 name = "shop"   # its name
