@@ -16,7 +16,7 @@ _sym_db = _symbol_database.Default()
 from kvproto import kv_pb2 as kvproto_dot_kv__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12kvproto/page.proto\x12\tkvnode.v1\x1a\x10kvproto/kv.proto\"\x10\n\x0eGetWorkRequest\"\xc1\x02\n\x04Work\x12!\n\x06status\x18\x01 \x01(\x0b\x32\x11.kvnode.v1.Status\x12\x0f\n\x07seconds\x18\x02 \x01(\x01\x12\x0c\n\x04\x62usy\x18\x03 \x01(\x01\x12,\n\noperations\x18\x04 \x03(\x0b\x32\x18.kvnode.v1.OperationWork\x12\x0f\n\x07history\x18\x05 \x03(\r\x12 \n\x04keys\x18\x06 \x03(\x0b\x32\x12.kvnode.v1.BusyKey\x12\x14\n\x0cmemory_bytes\x18\x07 \x01(\x04\x12\x19\n\x11\x66ree_memory_bytes\x18\x08 \x01(\x04\x12$\n\x05hints\x18\t \x03(\x0b\x32\x15.kvnode.v1.HintLedger\x12\x11\n\texchanges\x18\n \x01(\r\x12\x1a\n\rcertificate_s\x18\x0b \x01(\x12H\x00\x88\x01\x01\x42\x10\n\x0e_certificate_s\"C\n\rOperationWork\x12\x11\n\toperation\x18\x01 \x01(\t\x12\x0f\n\x07outcome\x18\x02 \x01(\t\x12\x0e\n\x06\x63ounts\x18\x03 \x03(\x04\"K\n\x07\x42usyKey\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x12\n\ncollection\x18\x02 \x01(\x0c\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\r\n\x05per_s\x18\x04 \x01(\x01\x32=\n\x04Page\x12\x35\n\x07GetWork\x12\x19.kvnode.v1.GetWorkRequest\x1a\x0f.kvnode.v1.WorkB\x10Z\x0ekvnode/kvprotob\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12kvproto/page.proto\x12\tkvnode.v1\x1a\x10kvproto/kv.proto\"\x10\n\x0eGetWorkRequest\"\xe3\x03\n\x04Work\x12!\n\x06status\x18\x01 \x01(\x0b\x32\x11.kvnode.v1.Status\x12\x0f\n\x07seconds\x18\x02 \x01(\x01\x12\x0c\n\x04\x62usy\x18\x03 \x01(\x01\x12,\n\noperations\x18\x04 \x03(\x0b\x32\x18.kvnode.v1.OperationWork\x12\x0f\n\x07history\x18\x05 \x03(\r\x12 \n\x04keys\x18\x06 \x03(\x0b\x32\x12.kvnode.v1.BusyKey\x12\x14\n\x0cmemory_bytes\x18\x07 \x01(\x04\x12\x19\n\x11\x66ree_memory_bytes\x18\x08 \x01(\x04\x12$\n\x05hints\x18\t \x03(\x0b\x32\x15.kvnode.v1.HintLedger\x12\x11\n\texchanges\x18\n \x01(\r\x12\x1a\n\rcertificate_s\x18\x0b \x01(\x12H\x00\x88\x01\x01\x12\'\n\x06minute\x18\x0c \x03(\x0b\x32\x17.kvnode.v1.WorkInterval\x12%\n\x04hour\x18\r \x03(\x0b\x32\x17.kvnode.v1.WorkInterval\x12(\n\x06\x65vents\x18\x0e \x03(\x0b\x32\x18.kvnode.v1.ObservedEvent\x12&\n\x07outages\x18\x0f \x03(\x0b\x32\x15.kvnode.v1.PeerOutageB\x10\n\x0e_certificate_s\"/\n\x0cWorkInterval\x12\x0f\n\x07seconds\x18\x01 \x01(\x02\x12\x0e\n\x06\x63ounts\x18\x02 \x03(\x02\"\\\n\rObservedEvent\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\r\n\x05\x61ge_s\x18\x03 \x01(\x01\x12\x11\n\told_epoch\x18\x04 \x01(\x04\x12\r\n\x05\x65poch\x18\x05 \x01(\x04\"=\n\nPeerOutage\x12\x0c\n\x04node\x18\x01 \x01(\r\x12\x0f\n\x07seconds\x18\x02 \x01(\x01\x12\x10\n\x08is_exact\x18\x03 \x01(\x08\"C\n\rOperationWork\x12\x11\n\toperation\x18\x01 \x01(\t\x12\x0f\n\x07outcome\x18\x02 \x01(\t\x12\x0e\n\x06\x63ounts\x18\x03 \x03(\x04\"K\n\x07\x42usyKey\x12\x10\n\x08keyspace\x18\x01 \x01(\t\x12\x12\n\ncollection\x18\x02 \x01(\x0c\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\r\n\x05per_s\x18\x04 \x01(\x01\x32=\n\x04Page\x12\x35\n\x07GetWork\x12\x19.kvnode.v1.GetWorkRequest\x1a\x0f.kvnode.v1.WorkB\x10Z\x0ekvnode/kvprotob\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,11 +27,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETWORKREQUEST']._serialized_start=51
   _globals['_GETWORKREQUEST']._serialized_end=67
   _globals['_WORK']._serialized_start=70
-  _globals['_WORK']._serialized_end=391
-  _globals['_OPERATIONWORK']._serialized_start=393
-  _globals['_OPERATIONWORK']._serialized_end=460
-  _globals['_BUSYKEY']._serialized_start=462
-  _globals['_BUSYKEY']._serialized_end=537
-  _globals['_PAGE']._serialized_start=539
-  _globals['_PAGE']._serialized_end=600
+  _globals['_WORK']._serialized_end=553
+  _globals['_WORKINTERVAL']._serialized_start=555
+  _globals['_WORKINTERVAL']._serialized_end=602
+  _globals['_OBSERVEDEVENT']._serialized_start=604
+  _globals['_OBSERVEDEVENT']._serialized_end=696
+  _globals['_PEEROUTAGE']._serialized_start=698
+  _globals['_PEEROUTAGE']._serialized_end=759
+  _globals['_OPERATIONWORK']._serialized_start=761
+  _globals['_OPERATIONWORK']._serialized_end=828
+  _globals['_BUSYKEY']._serialized_start=830
+  _globals['_BUSYKEY']._serialized_end=905
+  _globals['_PAGE']._serialized_start=907
+  _globals['_PAGE']._serialized_end=968
 # @@protoc_insertion_point(module_scope)

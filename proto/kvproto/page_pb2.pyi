@@ -38,7 +38,7 @@ Global___GetWorkRequest: _TypeAlias = GetWorkRequest  # noqa: Y015
 
 @_typing.final
 class Work(_message.Message):
-    """A node's activity over the last few seconds."""
+    """A node's activity over the last few seconds, and its history. Nodes before 0.4 omit the fields from 12 on."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -53,6 +53,10 @@ class Work(_message.Message):
     HINTS_FIELD_NUMBER: _builtins.int
     EXCHANGES_FIELD_NUMBER: _builtins.int
     CERTIFICATE_S_FIELD_NUMBER: _builtins.int
+    MINUTE_FIELD_NUMBER: _builtins.int
+    HOUR_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    OUTAGES_FIELD_NUMBER: _builtins.int
     seconds: _builtins.float
     """The length of the period."""
     busy: _builtins.float
@@ -80,6 +84,20 @@ class Work(_message.Message):
     def hints(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.HintLedger]:
         """Only the nodes for which hints are pending."""
 
+    @_builtins.property
+    def minute(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkInterval]:
+        """The last minute in intervals of 1 s, newest first."""
+
+    @_builtins.property
+    def hour(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkInterval]:
+        """The last hour in intervals of 30 s, newest first."""
+
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObservedEvent]: ...
+    @_builtins.property
+    def outages(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerOutage]:
+        """The peers to which the node has no connection."""
+
     def __init__(
         self,
         *,
@@ -94,16 +112,106 @@ class Work(_message.Message):
         hints: _abc.Iterable[_kv_pb2.HintLedger] | None = ...,
         exchanges: _builtins.int = ...,
         certificate_s: _builtins.int | None = ...,
+        minute: _abc.Iterable[Global___WorkInterval] | None = ...,
+        hour: _abc.Iterable[Global___WorkInterval] | None = ...,
+        events: _abc.Iterable[Global___ObservedEvent] | None = ...,
+        outages: _abc.Iterable[Global___PeerOutage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_certificate_s", b"_certificate_s", "certificate_s", b"certificate_s", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_certificate_s", b"_certificate_s", "busy", b"busy", "certificate_s", b"certificate_s", "exchanges", b"exchanges", "free_memory_bytes", b"free_memory_bytes", "hints", b"hints", "history", b"history", "keys", b"keys", "memory_bytes", b"memory_bytes", "operations", b"operations", "seconds", b"seconds", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_certificate_s", b"_certificate_s", "busy", b"busy", "certificate_s", b"certificate_s", "events", b"events", "exchanges", b"exchanges", "free_memory_bytes", b"free_memory_bytes", "hints", b"hints", "history", b"history", "hour", b"hour", "keys", b"keys", "memory_bytes", b"memory_bytes", "minute", b"minute", "operations", b"operations", "outages", b"outages", "seconds", b"seconds", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__certificate_s: _TypeAlias = _typing.Literal["certificate_s"]  # noqa: Y015
     _WhichOneofArgType__certificate_s: _TypeAlias = _typing.Literal["_certificate_s", b"_certificate_s"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__certificate_s) -> _WhichOneofReturnType__certificate_s | None: ...
 
 Global___Work: _TypeAlias = Work  # noqa: Y015
+
+@_typing.final
+class WorkInterval(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECONDS_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    seconds: _builtins.float
+    """The newest interval can be shorter than the others."""
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """The operations in each latency bucket. Empty if there were none."""
+
+    def __init__(
+        self,
+        *,
+        seconds: _builtins.float = ...,
+        counts: _abc.Iterable[_builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkInterval: _TypeAlias = WorkInterval  # noqa: Y015
+
+@_typing.final
+class ObservedEvent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    AGE_S_FIELD_NUMBER: _builtins.int
+    OLD_EPOCH_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """"down", "up", "topology" or "handoff"."""
+    text: _builtins.str
+    age_s: _builtins.float
+    old_epoch: _builtins.int
+    """A topology change happened after `old_epoch`, and no later than `epoch`."""
+    epoch: _builtins.int
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        text: _builtins.str = ...,
+        age_s: _builtins.float = ...,
+        old_epoch: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "epoch", b"epoch", "kind", b"kind", "old_epoch", b"old_epoch", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ObservedEvent: _TypeAlias = ObservedEvent  # noqa: Y015
+
+@_typing.final
+class PeerOutage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    IS_EXACT_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    """The peer's node number."""
+    seconds: _builtins.float
+    is_exact: _builtins.bool
+    """False if this process has never reached the peer, so that `seconds` is a lower bound."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+        is_exact: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_exact", b"is_exact", "node", b"node", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerOutage: _TypeAlias = PeerOutage  # noqa: Y015
 
 @_typing.final
 class OperationWork(_message.Message):

@@ -1,28 +1,27 @@
 """Samples a node's recent activity: operations, latencies, load and hot keys.
 
 The node's counters only ever grow. This module copies them once a second, so that a single request
-can return current rates.
+can return current rates and the charts of the last minute and hour.
 
 Invariants:
-- Taking a sample costs about ten microseconds, whether or not the web UI is open.
+- Taking a sample costs well under a millisecond, whether or not the web UI is open.
 - Rates are divided by the time that actually passed, so they stay correct after a node stalls.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
 from kvnode.core.keys import decode_key, is_member, is_plain
 from kvnode.core.messages import Instant
+from kvnode.runtime.admin.web_ui.timeline import HOUR_STEP_S, Timeline
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes
 from kvproto import kv_pb2, page_pb2
 
-_SAMPLE_INTERVAL_S = 1.0
 _SPAN = 10
 """The length of the window that rates are computed over, in seconds."""
 _HISTORY = 60
@@ -38,11 +37,6 @@ class Sample(NamedTuple):
     at: Instant
     busy_s: float
     counts: Counts
-
-    @property
-    def operations(self) -> int:
-        """The number of operations completed up to this sample."""
-        return sum(map(sum, self.counts.values()))
 
 
 class ActivitySampler:
@@ -61,21 +55,21 @@ class ActivitySampler:
         self._busy = busy
         self._samples = deque([self._sample()], _SPAN + 1)
         self._history: deque[int] = deque(maxlen=_HISTORY)
+        self._minute = Timeline(step_s=1, span_s=_HISTORY)
+        self._hour = Timeline(step_s=HOUR_STEP_S, span_s=3_600)
         self._samples_taken = 0
         self._spans = deque([self._samples[0].at], 2)
         """The start times of the two periods that the hot key counts cover."""
 
-    async def run(self) -> None:
-        """Take a sample every second until cancelled."""
-        while True:
-            await asyncio.sleep(_SAMPLE_INTERVAL_S)
-            self.take_sample()
-
     def take_sample(self) -> None:
         """Record the counters, and start a new period for hot keys when one is due."""
         last, now = self._samples[-1], self._sample()
-        seconds = max(1, now.at - last.at) / 1e6
-        self._history.append(round((now.operations - last.operations) / seconds))
+        elapsed_us = max(1, now.at - last.at)
+        added = _between(last.counts, now.counts).values()
+        counts = [sum(bucket) for bucket in zip(*added, strict=True)]
+        self._history.append(round(sum(counts) * 1e6 / elapsed_us))
+        self._minute.add(elapsed_us, counts)
+        self._hour.add(elapsed_us, counts)
         self._samples.append(now)
         self._samples_taken += 1
         if self._samples_taken % (_SPAN // 2) == 0:
@@ -95,6 +89,8 @@ class ActivitySampler:
                 for (operation, outcome), counts in _between(first.counts, now.counts).items()
             ],
             history=self._history,
+            minute=self._minute.intervals(),
+            hour=self._hour.intervals(),
             keys=self._busiest(max(1, now.at - self._spans[0]) / 1e6),
             memory_bytes=memory_bytes(),
             free_memory_bytes=free_memory_bytes(),
@@ -127,6 +123,8 @@ def _between(first: Counts, now: Counts) -> Counts:
     added = {}
     for name, counts in now.items():
         before = first.get(name)
+        if before == counts:
+            continue
         more = counts if before is None else tuple(map(int.__sub__, counts, before))
         if any(more):
             added[name] = more

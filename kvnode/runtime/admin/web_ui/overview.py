@@ -24,6 +24,7 @@ from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.topology import Keyspace, Member, Topology
+from kvnode.runtime.admin.web_ui.event_log import merge_events
 from kvnode.runtime.admin.web_ui.findings import findings, headline
 from kvnode.runtime.admin.web_ui.headroom import FailureImpact, Health, ReplicaOverlap
 from kvnode.runtime.admin.web_ui.snapshot import (
@@ -33,6 +34,7 @@ from kvnode.runtime.admin.web_ui.snapshot import (
     OperationRates,
     pending_hints,
 )
+from kvnode.runtime.admin.web_ui.timeline import HOUR_STEP_S, chart
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.settings.toml import http_address
 from kvproto import kv_pb2, page_pb2
@@ -137,6 +139,7 @@ def to_json(cluster: ClusterSnapshot, own: NodeNumber, known_epoch: int = -1) ->
         "work": _work(cluster),
         "nodes": [_node(cluster, member) for member in topology.members],
         "under_way": _background_tasks(cluster),
+        "events": merge_events(cluster.living.values()),
         "keys": _keys(cluster),
         "partitions": _partitions(cluster, topology.keyspaces)
         | {"rebalancing": len(_moving(topology))},
@@ -174,6 +177,13 @@ def _work(cluster: ClusterSnapshot) -> Json:
     operations = {"all": OperationRates.together(cluster.work.values()), **cluster.work}
     return {
         "history": history,
+        "minute": chart((work.minute for work in cluster.living.values()), 1),
+        "hour": chart((work.hour for work in cluster.living.values()), HOUR_STEP_S),
+        "uncharted": [
+            member.id
+            for member in cluster.topology.members
+            if member.number not in cluster.living or not cluster.living[member.number].hour
+        ],
         "operations": [
             {
                 "operation": operation,
@@ -198,6 +208,8 @@ def _node(cluster: ClusterSnapshot, member: Member) -> Json:
         "offline": member.number not in cluster.online,
         "share": round(held / cluster.topology.partitions, 3),
     }
+    if (outage := cluster.outage(member.number)) is not None:
+        document["outage"] = {"seconds": int(outage.seconds), "is_exact": outage.is_exact}
     work = cluster.living.get(member.number)
     if work is None:
         return document

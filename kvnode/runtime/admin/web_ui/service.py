@@ -16,6 +16,7 @@ from kvnode.core.node import Node
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.service import ClusterService
 from kvnode.runtime.admin.web_ui.activity import ActivitySampler
+from kvnode.runtime.admin.web_ui.event_log import EventLog
 from kvnode.runtime.admin.web_ui.overview import Overview
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clock import now_us
@@ -25,6 +26,7 @@ from kvproto import page_pb2
 
 SERVICE = "kvnode.v1.Page"
 _TIMEOUT_S = 3.0
+_SAMPLE_INTERVAL_S = 1.0
 
 
 class PageService:
@@ -44,6 +46,7 @@ class PageService:
         tls = None if gate is None else gate.certificates.as_client
         self._cluster = cluster
         self._sampler = ActivitySampler(clients.latencies, clients.busy_keys, now_us)
+        self._events = EventLog(node, cluster.hints().node, now_us)
         self._overview = Overview(
             node, self.work, lambda member: links.peers[member.number].address, tls=tls
         )
@@ -54,12 +57,16 @@ class PageService:
         return handlers(SERVICE, unary={"GetWork": self._get_work})
 
     async def run(self) -> None:
-        """Sample this node's activity until cancelled."""
-        await self._sampler.run()
+        """Sample this node's activity and events every second until cancelled."""
+        while True:
+            self._events.poll()
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            self._sampler.take_sample()
 
     def work(self) -> page_pb2.Work:
         """Return this node's status and recent activity."""
         work = self._sampler.work(self._cluster.status())
+        self._events.report(work)
         work.hints.extend(each for each in self._cluster.hints().ledgers if each.pending)
         work.exchanges = self._node.background.schedule.exchanges.in_flight
         if self._certificates is not None:

@@ -65,6 +65,20 @@ class ClusterSnapshot:
         """Return the members that are in one of these states."""
         return [each for each in self.topology.members if self.states[each.number] in states]
 
+    def outage(self, number: NodeNumber) -> page_pb2.PeerOutage | None:
+        """Return how long a member has been unreachable, if it is and a peer reports that.
+
+        The peer that lost it last knows best. Peers that started later know only a lower bound.
+        """
+        if self.states[number] not in (DOWN, SILENT, UNHEARD):
+            return None
+        reports = [
+            each for work in self.living.values() for each in work.outages if each.node == number
+        ]
+        if exact := [each for each in reports if each.is_exact]:
+            return min(exact, key=lambda each: each.seconds)
+        return max(reports, key=lambda each: each.seconds, default=None)
+
     @cached_property
     def loads(self) -> dict[NodeNumber, float]:
         """The fraction of time that each node is busy, for the serving nodes that report their

@@ -8,7 +8,8 @@
 
 const POLL_MS = 2000;
 const TIMEOUT_MS = 5000;
-const CHART_SECONDS = 60;
+const MINUTE = { seconds: 60, label: (ago) => `−${ago} s` };
+const HOUR = { seconds: 3600, label: (ago) => `−${ago / 60} min` };
 const HIGH_LOAD = 0.8;
 const HOT_KEYS_SHOWN = 5;
 const NO_VALUE = "–";
@@ -31,6 +32,11 @@ function ttl(seconds) {
   if (!seconds) return "none";
   const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([each]) => seconds % each === 0) ?? [1, "s"];
   return `${whole.format(seconds / length)} ${unit}`;
+}
+
+function elapsed(seconds) {
+  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([each]) => seconds >= 2 * each) ?? [1, "s"];
+  return `${Math.floor(seconds / length)} ${unit}`;
 }
 
 function size(bytes) {
@@ -171,8 +177,9 @@ function renderNodes(nodes) {
       // A node that is down reports nothing, and a 0.1 node reports its status but no activity.
       const hasStatus = node.bytes !== undefined;
       const hasActivity = typeof node.load === "number";
+      const outage = node.outage ? ` for ${node.outage.is_exact ? "" : "at least "}${elapsed(node.outage.seconds)}` : "";
       return [
-        stateOf(node)[0] + (node.why ? `: ${node.why}` : ""),
+        stateOf(node)[0] + outage + (node.why ? `: ${node.why}` : ""),
         node.address,
         node.rack || NO_VALUE,
         node.version || NO_VALUE,
@@ -246,6 +253,19 @@ function renderTasks(tasks) {
   });
 }
 
+function renderEvents(events) {
+  // Repeated texts are numbered from the oldest, so that a new event leaves the other items in place.
+  const keyOf = (event) => `${events.slice(events.indexOf(event)).filter(({ text }) => text === event.text).length} ${event.text}`;
+  renderList(byId("events"), events, keyOf, (item, event) => {
+    if (!item.firstChild) item.append(element("span", event.text), element("small"), element("small"));
+    const [text, age, observers] = item.children;
+    text.dataset.tone = { down: "bad", up: "good" }[event.kind] ?? "";
+    setText(age, `${elapsed(event.age_s)} ago`);
+    age.title = new Date(updatedAt - 1000 * event.age_s).toLocaleString();
+    setText(observers, event.kind === "down" ? `Seen by ${event.seen_by.join(", ")}` : "");
+  });
+}
+
 function renderHeadroom({ headroom, nodes, partitions }) {
   const scenarios = headroom.map((impact) => ({
     ...impact,
@@ -279,21 +299,21 @@ function axisTicks(max) {
 }
 
 /** Draw a line chart. Each series has points of [seconds ago, value], where null leaves a gap. */
-function drawChart(id, series) {
+function drawChart(id, span, series) {
   const chart = byId(id);
   const { width, height } = chart.getBoundingClientRect();
   const [left, right, top, bottom] = [38, width - 14, 8, height - 22];
   const ticks = axisTicks(Math.max(1, ...series.flatMap(({ points }) => points.map(([, value]) => value))));
-  const x = (ago) => (right - ((right - left) * ago) / CHART_SECONDS).toFixed(1);
+  const x = (ago) => (right - ((right - left) * ago) / span.seconds).toFixed(1);
   const y = (value) => (bottom - ((bottom - top) * value) / ticks.at(-1)).toFixed(1);
   const shapes = ticks.flatMap((tick) => [
     svg("line", { x1: left, x2: right, y1: y(tick), y2: y(tick), class: tick ? "" : "axis" }),
     svg("text", { x: left - 6, y: y(tick), dy: "0.35em", "text-anchor": "end" }, compact.format(tick)),
   ]);
-  for (let ago = CHART_SECONDS; ago >= 0; ago -= CHART_SECONDS / 4) {
+  for (let ago = span.seconds; ago >= 0; ago -= span.seconds / 4) {
     shapes.push(
       svg("line", { x1: x(ago), x2: x(ago), y1: bottom, y2: bottom + 4, class: "axis" }),
-      svg("text", { x: x(ago), y: bottom + 17, "text-anchor": "middle" }, ago ? `−${ago} s` : "now"),
+      svg("text", { x: x(ago), y: bottom + 17, "text-anchor": "middle" }, ago ? span.label(ago) : "now"),
     );
   }
   for (const { points, style = "", filled = false } of series) {
@@ -308,20 +328,19 @@ function drawChart(id, series) {
   chart.replaceChildren(...shapes);
 }
 
-// Nodes keep a history of throughput but not of latency, so the page collects its own samples.
-let latencySamples = [];
-
-function recordLatency({ p50_ms, p99_ms }) {
-  latencySamples = latencySamples.filter(({ at }) => updatedAt - at <= 1000 * CHART_SECONDS);
-  latencySamples.push({ at: updatedAt, p50: p50_ms || null, p99: p99_ms || null });
-}
-
 function drawCharts() {
   if (!cluster) return;
-  const { history } = cluster.work;
-  drawChart("throughput", [{ points: history.map((count, index) => [history.length - 1 - index, count]), filled: true }]);
-  const points = (name) => latencySamples.map((sample) => [(updatedAt - sample.at) / 1000, sample[name]]);
-  drawChart("latency", [{ points: points("p99"), style: "second" }, { points: points("p50") }]);
+  const { history, minute, hour, uncharted } = cluster.work;
+  for (const note of document.querySelectorAll(".uncharted")) {
+    setText(note, uncharted.length ? `The requests to ${uncharted.join(", ")} are not included.` : "");
+  }
+  const points = (values, step) => values.map((value, index) => [step * (values.length - 1 - index), value]);
+  const latency = ({ p50_ms, p99_ms, step_s }) => [{ points: points(p99_ms, step_s), style: "second" }, { points: points(p50_ms, step_s) }];
+  // Unlike `minute`, `history` includes the nodes that are older than 0.4.
+  drawChart("throughput", MINUTE, [{ points: points(history, 1), filled: true }]);
+  drawChart("latency", MINUTE, latency(minute));
+  drawChart("throughput-hour", HOUR, [{ points: points(hour.per_s, hour.step_s), filled: true }]);
+  drawChart("latency-hour", HOUR, latency(hour));
 }
 
 // ---- Ring ----
@@ -410,7 +429,7 @@ function render(response) {
   cluster = response;
   updatedAt = Date.now();
   if (cluster.ring) ring = { ...cluster.ring, epoch: cluster.epoch };
-  const [all, ...operations] = cluster.work.operations;
+  const [, ...operations] = cluster.work.operations;
   document.body.dataset.connection = "live";
   document.title = `${{ none: "✓", soon: "!", now: "✕" }[cluster.urgency]} ${cluster.cluster} · kvnode`;
   setText(byId("cluster"), `Cluster ${cluster.cluster}`);
@@ -426,7 +445,7 @@ function render(response) {
   renderHeadroom(cluster);
   renderRing(cluster);
   renderSelection();
-  recordLatency(all);
+  renderEvents(cluster.events);
   drawCharts();
 }
 

@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.runtime.admin.web_ui.activity import ActivitySampler
+from kvnode.runtime.admin.web_ui.timeline import chart
 from kvnode.runtime.clients.hot_keys import STRIDE, HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvproto import kv_pb2
@@ -63,6 +64,31 @@ def test_late_sample_is_divided_by_the_actual_elapsed_time():
         node.latencies["get"][0].note(900)
     node.sampler.take_sample()
     assert list(node.work().history) == [10]
+
+
+def test_charts_keep_the_last_minute_and_hour_even_across_stalls():
+    node = FakeNode()
+    node.advance(30, gets=9)
+    node.now += 86_399_000_000
+    node.advance(1)
+    node.advance(30, gets=7)
+    node.now += 59_000_000
+    node.advance(1)
+    node.advance(10, gets=2)
+    hour, minute = chart([node.work().hour], 30), chart([node.work().minute], 1)
+    assert hour["per_s"] == [0] * 116 + [7, 0, 0, 2]
+    assert minute["p99_ms"] == [None] * 50 + [1.0] * 10
+
+
+def test_charts_merge_the_histograms_of_nodes_with_different_uptimes():
+    fast, slow, old_release = FakeNode(), FakeNode(), []
+    fast.advance(60, gets=9)
+    slow.latencies["put"][0].note(50_000)
+    slow.advance(1)
+    hour = chart([old_release, fast.work().hour, slow.work().hour], 30)
+    assert hour["per_s"] == [9, 10]
+    assert hour["p99_ms"] == [1.0, 60.7]
+    assert max(hour["p50_ms"]) < 1
 
 
 def test_hot_keys_have_their_user_visible_names_and_exclude_chunks():
