@@ -251,6 +251,7 @@ def python_page() -> Blocks:
     yield "## kvclient.testing"
     yield "[Chaos testing](../use/chaos.md) shows how to test a program against a real cluster."
     yield from class_blocks(kvclient.testing.Cluster, {})
+    yield from class_blocks(kvclient.testing.Coordinator, {})
 
 
 def errors_page() -> Blocks:
@@ -382,8 +383,7 @@ def configuration_page() -> Blocks:
         yield table(("setting", "default", "allowed values", "meaning"), map(setting_row, settings))
     yield "A node refuses to start unless its limits satisfy these rules:"
     yield "\n".join(
-        f"- `{rule.larger}` is at least {rule.times} times `{rule.smaller}`; "
-        f"otherwise {rule.otherwise}."
+        f"- `{rule.larger}` is at least {rule.times} times `{rule.smaller}`; {rule.otherwise}."
         for rule in keys.RATIOS
     )
 

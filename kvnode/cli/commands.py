@@ -17,13 +17,22 @@ from kvnode.cli.exports import commands as exports
 from kvnode.cli.load import commands as load
 from kvnode.cli.repair import commands as repair
 
+
+def _completion(parser: Parser) -> None:
+    parser.add_argument("shell", choices=("bash", "zsh"), help="the shell that loads the script")
+
+
 COMMANDS: dict[str, Command] = {
     name: command
     for package in (cluster, data, exports, backup, changes, repair, access, load)
     for name, command in package.COMMANDS.items()
+} | {
+    "demo": Command("Show the design at work on a temporary cluster.", "demo:demo", lambda _: None),
+    "completion": Command("Print a shell completion script.", "completion:completion", _completion),
 }
 
 GROUPS: dict[str, tuple[str, ...]] = {
+    "Get started": ("demo", "completion"),
     "Run a cluster": ("up", "down", "start", "kill", "serve", "config"),
     "Read and write": (
         "get", "put", "delete", "incr", "next", "touch", "ttl", "keys", "count", "collections",

@@ -18,8 +18,9 @@ from kvnode.cli.errors import WRONG_USAGE, UsageError, nearest
 
 _ABOUT = "kvnode: a leaderless, replicated key-value store"
 _READ_ONLY = (
-    "collections", "conflicts", "count", "get", "hints", "inspect", "keys", "keyspace list", "plan",
-    "range", "ring", "status", "ttl", "user list", "verify", "why-not-reaped",
+    "collections", "completion", "conflicts", "count", "get", "hints", "inspect", "keys",
+    "keyspace list", "plan", "range", "ring", "status", "ttl", "user list", "verify",
+    "why-not-reaped",
 )  # fmt: skip
 _SET_OWN_OUTCOME = (
     "add", "bench", "delete", "down", "incr", "keyspace alter", "keyspace create", "keyspace drop",
@@ -31,6 +32,7 @@ _OUTCOMES = {
     **dict.fromkeys(_SET_OWN_OUTCOME, interrupts.NOTHING_CHANGED),
     "backup": "no backup was saved, and earlier backups are unchanged",
     "chaos": "the run is incomplete, so consistency was not checked",
+    "demo": "the demo is incomplete, and its temporary cluster was removed",
     "export": "nothing was exported",
     "import": "nothing was imported",
     "restore": "nothing was restored",

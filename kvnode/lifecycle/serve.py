@@ -98,8 +98,7 @@ def _run(options: ServeOptions) -> int:
         text = config_text(options.config)
         config = parse(text, str(options.config))
         cluster_key = load_cluster_key(options.config.parent)
-        listen = _listen_address(options, config)
-        gate = _gate_of(options, config)
+        listen, gate = check_node(options, config)
     data = _folder_of(options, config)
     folder = DataDirectory.open(
         data,
@@ -264,6 +263,15 @@ def _root(exc: BaseException) -> BaseException:
     while isinstance(exc, BaseExceptionGroup):
         exc = exc.exceptions[0]
     return exc
+
+
+def check_node(options: ServeOptions, config: ClusterConfig) -> tuple[str, Gate | None]:
+    """Validate one node's settings, and return its listen address and authentication gate.
+
+    Raises:
+        ServeError: The node is unknown, its address is unsafe, or its certificates are unusable.
+    """
+    return _listen_address(options, config), _gate_of(options, config)
 
 
 def _listen_address(options: ServeOptions, config: ClusterConfig) -> str:

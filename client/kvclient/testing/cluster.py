@@ -32,6 +32,7 @@ from kvclient._api.client import Client
 from kvclient.errors import KVError
 from kvclient.testing import changing
 from kvclient.testing.certificates import make_certificates, use
+from kvclient.testing.coordinator import Coordinator
 from kvclient.testing.files import (
     CLOCK_OFFSET,
     NEWCOMERS,
@@ -273,6 +274,15 @@ class Cluster:
         constructor.
         """
         return AsyncClient(self.seeds, **options)
+
+    def via(self, name: str, keyspace: str = "default") -> Coordinator:
+        """Return an object whose blocking `get` and `put` go through one node, without retries.
+
+        Args:
+            name: The id of the node that coordinates the requests.
+            keyspace: The keyspace of the requests.
+        """
+        return Coordinator(self.node(name), keyspace)
 
     # ---- processes -------------------------------------------------------------------------------
 

@@ -110,6 +110,18 @@ def _config(parser: Parser) -> None:
         "--of", type=seeds, metavar="HOST:PORT",
         help="print the current configuration of this node's cluster as a cluster.toml",
     )  # fmt: skip
+    parser.add_argument(
+        "--check", type=Path, metavar="FILE",
+        help="validate this cluster.toml as `kvnode serve` would, without starting anything",
+    )  # fmt: skip
+    parser.add_argument(
+        "--node", metavar="ID",
+        help="with --check: check only this node's address, certificate and data directory",
+    )  # fmt: skip
+    parser.add_argument(
+        "--insecure", action="store_true",
+        help="with --check: allow plaintext on addresses that other machines can reach",
+    )  # fmt: skip
 
 
 COMMANDS = {
@@ -125,6 +137,6 @@ COMMANDS = {
         "Show how partitions are assigned to nodes.", "cluster.status:ring", flags.cluster
     ),
     "config": Command(
-        "Print the settings, or create a cluster.key.", "cluster.serve:config", _config
+        "Print or check the settings, or create a cluster.key.", "cluster.serve:config", _config
     ),
 }

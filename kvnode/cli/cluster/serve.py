@@ -58,7 +58,15 @@ def _exit_now(status: int) -> NoReturn:
 
 
 def config(arguments: Arguments) -> int:
-    """Print the default settings or a running cluster's settings, or create a cluster.key."""
+    """Print default or current settings, check a cluster.toml, or create a cluster.key."""
+    if arguments.check is not None:
+        if arguments.defaults or arguments.key or arguments.of:
+            raise UsageError("--check cannot be combined with --defaults, --key or --of")
+        from kvnode.cli.cluster.config_check import check  # noqa: PLC0415 (slow import)
+
+        return check(arguments.check, arguments.node, insecure=arguments.insecure)
+    if arguments.node is not None or arguments.insecure:
+        raise UsageError("--node and --insecure need --check FILE")
     if arguments.key is not None:
         return _make_key(arguments.key)
     if arguments.of is not None:
@@ -68,7 +76,8 @@ def config(arguments: Arguments) -> int:
     if not arguments.defaults:
         raise UsageError(
             "kvnode config needs --defaults (print the default settings), --of HOST:PORT "
-            "(print a running cluster's settings) or --key DIR (create a cluster.key)"
+            "(print a running cluster's settings), --check FILE (validate a cluster.toml) "
+            "or --key DIR (create a cluster.key)"
         )
     from kvnode.runtime.settings.config import render_defaults  # noqa: PLC0415 (slow import)
 

@@ -20,7 +20,7 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
 from kvnode.cli.load import chaos as command_module
 from kvnode.cli.main import main
-from tests.support.processes.nodes import KVNODE, environment, until
+from tests.support.processes.nodes import KVNODE, environment, pids_with, until
 
 pytestmark = pytest.mark.slow
 
@@ -143,18 +143,6 @@ def test_killed_chaos_run_leaves_only_its_history(tmp_path: Path) -> None:
     assert pids_with(str(folder)) == []
     assert main(["chaos", "--judge", str(lines)]) == 1
     assert lines.read_text().endswith("}\n")
-
-
-def pids_with(text: str) -> list[str]:
-    """Return the pids of the processes whose command line contains `text`."""
-    found = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            if text in path.read_text():
-                found.append(path.parent.name)
-        except OSError:
-            continue
-    return found
 
 
 def test_chaos_rejects_a_directory_that_already_holds_a_cluster(tmp_path: Path) -> None:

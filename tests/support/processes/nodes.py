@@ -306,3 +306,15 @@ def grown(nodes: Nodes) -> Iterator[LocalCluster]:
         yield LocalCluster.open(nodes.local.directory)
     finally:
         LocalCluster.open(nodes.local.directory).stop()
+
+
+def pids_with(text: str) -> list[str]:
+    """Return the pids of the processes whose command line contains `text`."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            if text in path.read_text():
+                found.append(path.parent.name)
+        except OSError:
+            continue
+    return found
