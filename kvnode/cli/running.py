@@ -38,11 +38,14 @@ def run_interruptibly(words: list[str], mask: set[int], *, owns_process: bool) -
             if not interrupts.is_cause_of(error):
                 raise
             interrupts.report()
-            status = interrupts.INTERRUPTED
-        if status != interrupts.INTERRUPTED:
-            return status
-        if owns_process:
-            interrupts.silence_shutdown()
+            # The end of this block frees the traceback, and so the coroutines that never started.
+            if owns_process:
+                interrupts.silence_shutdown()
+        else:
+            if status != interrupts.INTERRUPTED:
+                return status
+            if owns_process:
+                interrupts.silence_shutdown()
     try:
         sys.stdout.flush()
     except OSError:  # Ctrl-C may also have killed the process that reads the pipe.

@@ -7,6 +7,8 @@ import subprocess
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("typed", "completed"),
@@ -32,10 +34,10 @@ def test_bash_completes_commands_options_choices_and_files(typed, completed, run
     assert printed.split() == [completed]
 
 
-@pytest.mark.skipif(not shutil.which("zsh"), reason="needs zsh")
+@pytest.mark.skipif(not shutil.which("zsh"), reason="zsh is not installed")
 def test_zsh_registers_the_completion_function(run, tmp_path):
     (tmp_path / "script").write_text(run("completion", "zsh")[1])
-    typed = 'autoload compinit; compinit -uD; eval "$(<script)"; echo $_comps[kvnode]'
+    typed = 'autoload compinit; compinit -uD; eval "$(<script)"; $precmd_functions; echo $_comps[kvnode]'
     assert subprocess.check_output(["zsh", "-fc", typed], cwd=tmp_path) == b"_shtab_kvnode\n"
 
 

@@ -45,6 +45,7 @@ def test_an_invalid_file_is_refused_with_the_reason(text, reason, check):
     assert reason in complaints
 
 
+@pytest.mark.slow
 def test_a_secured_cluster_is_valid_with_its_certificates(check, run, tmp_path):
     secured = f'[cluster]\ncerts = "certs"\n{N1}'
     assert check(secured)[0] == 1
