@@ -37,7 +37,8 @@ def test_bash_completes_commands_options_choices_and_files(typed, completed, run
 @pytest.mark.skipif(not shutil.which("zsh"), reason="zsh is not installed")
 def test_zsh_registers_the_completion_function(run, tmp_path):
     (tmp_path / "script").write_text(run("completion", "zsh")[1])
-    typed = 'autoload compinit; compinit -uD; eval "$(<script)"; $precmd_functions; echo $_comps[kvnode]'
+    typed = 'autoload compinit; compinit -uD; eval "$(<script)"; '
+    typed += "$precmd_functions; echo $_comps[kvnode]"  # A prompt would run the hook.
     assert subprocess.check_output(["zsh", "-fc", typed], cwd=tmp_path) == b"_shtab_kvnode\n"
 
 

@@ -141,3 +141,12 @@ def test_an_interrupt_while_python_shuts_down_prints_no_traceback():
 
 def test_outcomes_are_listed_only_for_commands_that_exist():
     assert set(dispatch._OUTCOMES) <= set(COMMANDS)
+
+
+def test_a_coroutine_that_an_interrupt_abandons_causes_no_warning():
+    assert ended("""
+        def command(_):
+            outcome("not begun")
+            work = asyncio.sleep(0)
+            send()
+    """) == (130, "kvnode: interrupted: not begun\n")
