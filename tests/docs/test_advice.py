@@ -40,6 +40,7 @@ SAFE = {
     "remove its rights instead": "the user asked to remove the administrator",
     "Move a node's data to other nodes and remove it": "what the command does",
     "name the members that are permanently lost": "one that answers is refused",
+    "Kill {}, and put fig": "the demo reports what it did to its own temporary node",
     # Advice about cluster keys and node identities, and descriptions of flags.
     "For a new cluster, create one with `kvnode config --key": "else its nodes refuse the new key",
     "Only if that is permanently lost": "nothing is left that could be preferred",
