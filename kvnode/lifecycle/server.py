@@ -14,6 +14,7 @@ from pathlib import Path
 
 import grpc
 
+from kvnode.browser.service import KeyBrowser
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Failure,
@@ -317,6 +318,8 @@ class Server:
         )  # fmt: skip
         self._register_checks()
         self._site.cluster_json = page.cluster_json
+        browser = KeyBrowser(self._redis.host, self._redis.grpc.driver, cluster.conflicts)
+        self._site.keys_json = browser.keys_json
         async with asyncio.TaskGroup() as tasks:
             leaving = end_if_removed(self.identity, self._links, stop)
             work = (health.follow(), self._orphans.run(), leaving, page.run(), watch(self._gate))

@@ -1,8 +1,17 @@
-"""Formats numbers and lists for messages."""
+"""Formats numbers, lists and conflict rules for messages."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+
+_REWORDED = {
+    "no version is held": "no replica that responded has the key",
+    "concurrent versions: the newest by HLC": "latest timestamp of the concurrent versions",
+    "no votes: the newest by HLC": "latest timestamp, as no version has a vote",
+    "newer; the key had more concurrent versions than are kept": (
+        "newer, and the key had too many siblings to keep them all"
+    ),
+}
 
 
 def count(number: int, noun: str = "", plural: str = "") -> str:
@@ -24,3 +33,10 @@ def size(number: float) -> str:
 def listed(names: Sequence[str]) -> str:
     """Join names as in "n1, n2 and n3"."""
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+
+
+def plain_rule(rule: str) -> str:
+    """Return the rule by which a node has chosen among versions, in plainer words."""
+    for reported, plain in _REWORDED.items():
+        rule = rule.replace(reported, plain)
+    return rule

@@ -30,21 +30,24 @@ from kvnode.core.versions.dvvset import (
     trim_context,
     without_hidden,
 )
+from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import Decision, counted_votes, losers_to, rule_for
-from kvnode.core.versions.types.table import type_of
+from kvnode.core.versions.types.table import has_increments, ruling_proposal, type_of
 
 
 def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
     """Return a finished read's siblings, votes and repairs, and each replica's response if the
     client asked for an explanation.
     """
+    explained = op.request.explain
+    is_counter = explained and has_increments(merged)
+    source = (ruling_proposal(merged) or decision.winner) if explained else None
     if decision.winner is not None and type_of(merged).is_convergent:
         # The versions of a convergent type, such as a counter, together form one value with one
         # expiry. Report them as a single version and not as siblings.
         merged = Record(merged.context, (decision.winner,), ())
     index = {version.dot: at for at, version in enumerate(merged.versions)}
-    explained = op.request.explain
     votes = counted_votes(merged)
     return Detail(
         siblings=sibling_reports(merged, decision, op.expiry_time_ms),
@@ -56,6 +59,8 @@ def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
         repaired=tuple(op.repaired),
         repair_failed=op.repair_failed,
         is_explained=explained,
+        is_counter=is_counter,
+        is_conditional=source is not None and is_proposal(source.extension),
     )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from http import HTTPStatus
 
 from kvnode.runtime.access.gate import CallerConnection, Gate
+from kvnode.runtime.access.principals import Principal
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, Requirement
 from kvproto.status import Code
 
@@ -22,15 +23,18 @@ _CHALLENGE = ("WWW-Authenticate", 'Basic realm="kvnode", charset="UTF-8"')
 
 async def authorize(
     gate: Gate, connection: CallerConnection, path: str, authorization: str
-) -> None:
-    """Check that a caller may request an HTTP path. Health probes need no authentication.
+) -> Principal:
+    """Return the caller, if it may request an HTTP path. Health probes stay anonymous.
 
     Raises:
         StreamEnded: The request is denied. `refusal` converts the code to an HTTP status.
     """
     need = HTTP_ROUTES.get(path)
-    if need is not Requirement.ANYONE:
-        gate.require(await gate.identify(connection, authorization), need, path)
+    if need is Requirement.ANYONE:
+        return Principal("")
+    caller = await gate.identify(connection, authorization)
+    gate.require(caller, need, path)
+    return caller
 
 
 def refusal(code: Code) -> tuple[HTTPStatus, list[tuple[str, str]]]:

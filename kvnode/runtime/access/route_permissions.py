@@ -71,4 +71,8 @@ HTTP_ROUTES: Final[dict[str, Requirement]] = {
     "/page.css": Requirement.KNOWN,
     "/page.js": Requirement.KNOWN,
     "/cluster.json": Requirement.READER,
+    "/keys.html": Requirement.KNOWN,
+    "/keys.css": Requirement.KNOWN,
+    "/keys.js": Requirement.KNOWN,
+    "/keys.json": Requirement.CHECKED_BY_HANDLER,
 }

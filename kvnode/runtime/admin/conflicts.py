@@ -110,24 +110,34 @@ class Conflicts:
     async def answer(self, data: bytes, context: Context) -> bytes:
         """Serve ListConflicts."""
         request = await parsed(kv_pb2.ListConflictsRequest, data, context)
+        try:
+            response = await self.page_for_caller(request)
+        except InvalidOperation as refused:
+            await context.abort(STATUSES[refused.code], str(refused))
+        return response.SerializeToString()
+
+    async def page_for_caller(
+        self, request: kv_pb2.ListConflictsRequest
+    ) -> kv_pb2.ListConflictsResponse:
+        """Return one page with an encrypted page token, if the caller may read the keyspace.
+
+        Raises:
+            InvalidOperation: The request is invalid or not permitted.
+        """
         if request.state not in _STATES or request.after[:1] not in (b"", SEALED, *_FAMILIES):
-            text = (
+            raise InvalidOperation(
                 'state must be "open", "settled" or empty, and `after` must be the `next` field '
                 "of an earlier response"
             )
-            await context.abort(_INVALID, text)
-        try:
-            require(Role.READ, request.keyspace)
-            if request.after.startswith(SEALED):
-                request.after = self._validator.cursors.open(request.after, purpose=_PURPOSE)
-            elif request.after:
-                request.after = await self._skip_other_keyspaces(request)
-        except InvalidOperation as refused:
-            await context.abort(STATUSES[refused.code], str(refused))
+        require(Role.READ, request.keyspace)
+        if request.after.startswith(SEALED):
+            request.after = self._validator.cursors.open(request.after, purpose=_PURPOSE)
+        elif request.after:
+            request.after = await self._skip_other_keyspaces(request)
         response = self.page(request)
         if response.next:
             response.next = self._sealed(request, response.next)
-        return response.SerializeToString()
+        return response
 
     def _sealed(self, request: kv_pb2.ListConflictsRequest, token: bytes) -> bytes:
         """Encrypt a page token so that its length reveals nothing about other keyspaces."""

@@ -23,6 +23,7 @@ from prometheus_client.registry import Collector
 
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.access.pages import authorize, refusal
+from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.access.unauthenticated import Unauthenticated
 from kvnode.runtime.admin.http_port import Handler, HttpPort, Request, Response, Site
 from kvnode.runtime.admin.process import add_process
@@ -46,6 +47,9 @@ _FILES = {
     "/": ("index.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
+    "/keys.html": ("keys.html", "text/html"),
+    "/keys.css": ("keys.css", "text/css"),
+    "/keys.js": ("keys.js", "text/javascript"),
 }
 """The static files of the web UI, by path."""
 _FOLDER = Path(__file__).parent / "web_ui/files"
@@ -57,7 +61,7 @@ _GUARDS = [
     ("Content-Security-Policy", _SOURCES),
     ("X-Content-Type-Options", "nosniff"),
     ("Referrer-Policy", "no-referrer"),
-    ("Cache-Control", "no-cache"),
+    ("Cache-Control", "no-store"),
 ]
 _UNKNOWN = """not found; the available paths are:
   /         the web UI
@@ -68,6 +72,11 @@ _UNKNOWN = """not found; the available paths are:
 
 _UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE
 _ELSEWHERE = "this node listens on loopback: open it as http://localhost or by its IP address"
+_BROWSER_OFF = (
+    "the key browser is off: without TLS, the node must listen on loopback and be opened as "
+    "localhost or by a loopback address; run `kvnode certs` to enable TLS"
+)
+_BUSY = "the node is too busy to respond\n"
 
 Metrics = Callable[[], Iterable[tuple[str, str, str, float]]]
 """Yields each metric as its type ("counter" or "gauge"), name, help text and value."""
@@ -96,6 +105,10 @@ class HttpServer(Collector):
 
         The token ring is omitted if that epoch is still current.
         """
+        self.keys_json: Callable[[Principal, str], Awaitable[tuple[HTTPStatus, bytes]]] | None = (
+            None
+        )
+        """Returns the key browser's status and JSON, given the caller and the query string."""
         self._scrapes = threading.BoundedSemaphore(_SCRAPES_MAX)
         self._scrapers = ThreadPoolExecutor(_SCRAPES_MAX, "scrape")
         # Without this option, a scrape that selects metrics with `?name[]=` would return nothing.
@@ -109,6 +122,7 @@ class HttpServer(Collector):
             **dict.fromkeys(_READY, self._ready),
             "/metrics": self._scrape,
             "/cluster.json": self._cluster,
+            "/keys.json": self._keys,
             **{path: partial(_send_file, *file) for path, file in _FILES.items()},
         }
         """The handlers by path. kvnode.runtime.access.route_permissions has their permissions."""
@@ -138,11 +152,12 @@ class HttpServer(Collector):
         if self.gate is not None:
             authorization = request.headers.get("authorization", "")
             try:
-                await authorize(self.gate, request.connection, request.path, authorization)
+                caller = await authorize(self.gate, request.connection, request.path, authorization)
             except StreamEnded as refused:
                 code, why = refused.status
                 status, headers = refusal(code)
                 return _text(status, f"{why}\n", headers)
+            CALLER.set(caller)  # Each request runs in a task of its own.
         route = self.routes.get(request.path)
         if route is None:
             return _text(HTTPStatus.NOT_FOUND, _UNKNOWN)
@@ -165,7 +180,18 @@ class HttpServer(Collector):
         try:
             return _content("application/json", await self.cluster_json(_known_epoch(request)))
         except TimeoutError:
-            return _text(_UNAVAILABLE, "the node is too busy to respond\n")
+            return _text(_UNAVAILABLE, _BUSY)
+
+    async def _keys(self, request: Request) -> Response:
+        if self.gate is None and not _is_local(request):
+            return _text(HTTPStatus.FORBIDDEN, f"{_BROWSER_OFF}\n")
+        if self.keys_json is None:
+            return _text(_UNAVAILABLE, f"{self.readiness.why_not}\n")
+        try:
+            status, body = await self.keys_json(CALLER.get(), request.query)
+        except TimeoutError:
+            return _text(_UNAVAILABLE, _BUSY)
+        return _content("application/json", body, status)
 
     async def _scrape(self, request: Request) -> Response:
         if not self._scrapes.acquire(blocking=False):
@@ -204,8 +230,16 @@ def _is_dns_rebinding(request: Request) -> bool:
     A web page served from that host name could otherwise read the response.
     """
     host = request.headers.get("host", "localhost")
-    name = host if host.endswith("]") else host.rpartition(":")[0] or host
-    return is_loopback(request.local_host) and not is_loopback(name)
+    return is_loopback(request.local_host) and not _names_loopback(host)
+
+
+def _is_local(request: Request) -> bool:
+    """Return whether the port is bound to loopback, and the Host header names loopback too."""
+    return is_loopback(request.local_host) and _names_loopback(request.headers.get("host", ""))
+
+
+def _names_loopback(host: str) -> bool:
+    return is_loopback(host if host.endswith("]") else host.rpartition(":")[0] or host)
 
 
 async def _send_file(name: str, kind: str, _: Request) -> Response:
@@ -218,8 +252,8 @@ def _file(name: str) -> bytes:
     return (_FOLDER / name).read_bytes()
 
 
-def _content(kind: str, body: bytes) -> Response:
-    return Response(HTTPStatus.OK, [("Content-Type", kind), *_GUARDS], body)
+def _content(kind: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> Response:
+    return Response(status, [("Content-Type", kind), *_GUARDS], body)
 
 
 def _probe(why_not: str) -> Response:

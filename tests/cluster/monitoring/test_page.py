@@ -8,23 +8,20 @@ tests wait for each state of the page instead of asserting it once.
 from __future__ import annotations
 
 import json
-import os
 import threading
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 from kvnode.runtime.settings.toml import http_address
-from tests.support.clients.browser import BROWSER, Browser
+from tests.support.clients.browser import BROWSER, Browser, save_screenshots
 from tests.support.processes.nodes import Nodes, until
 
 needs_browser = pytest.mark.skipif(
     BROWSER is None, reason="Chromium is not installed (Debian package: chromium)"
 )
 MARKUP = "<img src=x onerror=\"document.title='broken out'\">"
-PICTURES = os.environ.get("KVNODE_PICTURES")
 
 
 @pytest.fixture
@@ -187,16 +184,3 @@ def test_web_ui_shows_lost_quorum_and_links_to_other_nodes_if_its_own_fails(trio
             trio.wait_linked()
         browser.until(f"{ALL_UP} && document.body.dataset.connection === 'live'")
         assert browser.errors == []
-
-
-def save_screenshots(browser: Browser, name: str) -> None:
-    """Save screenshots at desktop and phone width, in the light and the dark colour scheme."""
-    if PICTURES is None:
-        return
-    for width in (1280, 390):
-        for dark in (False, True):
-            browser.set_viewport(width=width, dark=dark)
-            height = browser.run("document.documentElement.scrollHeight")
-            browser.set_viewport(width=width, height=height, dark=dark)
-            browser.screenshot(Path(PICTURES) / f"{name}-{width}{'-dark' if dark else ''}.png")
-    browser.set_viewport(width=1280)

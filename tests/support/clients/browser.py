@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Self
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser"))), None)
+PICTURES = os.environ.get("KVNODE_PICTURES")
 _FLAGS = (
     "--headless=new", "--remote-debugging-pipe", "--disable-quic", "--disable-gpu", "--mute-audio",
     "--disable-dev-shm-usage", "--disable-background-networking", "--disable-component-update",
@@ -163,3 +164,16 @@ class Browser:
             entry = event["params"]["entry"]
             if entry["source"] != "network":  # A busy node may respond with 503.
                 self.errors.append(str(entry["text"]))
+
+
+def save_screenshots(browser: Browser, name: str) -> None:
+    """Save screenshots at desktop and phone width, in the light and the dark colour scheme."""
+    if PICTURES is None:
+        return
+    for width in (1280, 390):
+        for dark in (False, True):
+            browser.set_viewport(width=width, dark=dark)
+            height = browser.run("document.documentElement.scrollHeight")
+            browser.set_viewport(width=width, height=height, dark=dark)
+            browser.screenshot(Path(PICTURES) / f"{name}-{width}{'-dark' if dark else ''}.png")
+    browser.set_viewport(width=1280)

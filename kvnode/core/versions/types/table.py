@@ -73,6 +73,11 @@ def has_header(record: Record) -> bool:
     return type_of(record) is COUNTER and COUNTER.state_of(record.versions).header is not None
 
 
+def has_increments(record: Record) -> bool:
+    """Return whether a record is a counter that has been incremented since its last put."""
+    return type_of(record) is COUNTER and COUNTER.state_of(record.versions).has_increments()
+
+
 def needs_sweep(record: Record, cutoff_ms: int) -> bool:
     """Return whether a record has a header whose members are due for a sweep at the cutoff."""
     due = COUNTER.state_of(record.versions).sweep_due() if type_of(record) is COUNTER else None

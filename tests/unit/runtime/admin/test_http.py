@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from kvnode.runtime.admin.http import HttpServer
+from kvnode.runtime.admin.http_port import Request
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ServeError
 from tests.support.processes.nodes import free_base
@@ -234,3 +235,22 @@ def test_the_variables_of_other_web_servers_are_ignored(monkeypatch) -> None:
     with open_site() as site, closing(http.client.HTTPConnection(site.host, site.port)) as web:
         web.request("GET", "/nothing")
         assert web.getresponse().status == 404
+
+
+def test_without_tls_the_key_browser_needs_a_loopback_port_and_host_header(site: Site) -> None:
+    async def send_keys(_caller, _query):
+        return 200, b"{}"
+
+    def status(bound_to: str, **headers: str) -> int:
+        request = Request("GET", "/keys.json", "", headers, bound_to, None)
+        return asyncio.run(site.server.routes[request.path](request)).status
+
+    assert site.page("/keys.json")[0] == 503, "the node is still starting"
+    site.server.keys_json = send_keys
+    assert site.page("/keys.json") == (200, "{}")
+    for host in ("localhost", "127.0.0.1:8001", "[::1]:8001"):
+        assert status("::1", host=host) == 200
+        assert status("::", host=host) == status("192.0.2.1", host=host) == 403
+    for host in ("kv.example:8001", "localhost.example", "127.0.0.1.example:8001", ""):
+        assert status("127.0.0.1", host=host) == 403
+    assert status("127.0.0.1") == 403

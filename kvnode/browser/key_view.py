@@ -1,0 +1,100 @@
+"""The key browser's page for one key: its content, and the explanation of a read of it."""
+
+from __future__ import annotations
+
+from kvnode.browser.documents import Json, Query, message_of, node_name, placement, stored_preview
+from kvnode.browser.members import members
+from kvnode.core.messages import Detail, GetResult, SiblingReport
+from kvnode.core.quorum.explain import name_dot
+from kvnode.core.versions.dvvset import Dot
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.redis.procedures.steps import Steps, execute
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.session import Session
+from kvnode.redis.values.stored import decode, length_of, read_range
+from kvnode.runtime.admin.web_ui.key_text import printable
+from kvnode.runtime.clients.requests import Read
+from kvproto.expiry import stored_expiry
+from kvproto.formatting import plain_rule
+from kvproto.timestamps import ms_of_hlc
+from kvproto.typed_keys import type_in
+
+_SHOWN_BYTES = 1 << 16
+
+
+def key_view(session: Session, query: Query) -> Steps[Json]:
+    """Describe a key, even if it is absent or its members or parts cannot be read."""
+    # This read also checks the caller's right to the key, so it must come first.
+    read = Read(query.keyspace, query.key, query.collection, explain=True)
+    result: GetResult = yield from execute(read._replace(with_header=not query.collection))
+    detail = result.detail
+    assert detail is not None
+    expires_ms = stored_expiry(result.expires_ms)
+    document = _explanation(session, detail) | {
+        "type": _type_name(result.value, detail),
+        "expires_ms": expires_ms,
+        "ttl_ms": max(0, expires_ms - session.host.wall_ms()),
+        "ring": placement(session, query.collection or query.key),
+    }
+    try:
+        if key_type := type_in(result.value):
+            document["members"] = yield from members(session, query.key, key_type, query.cursor)
+        elif result.value is not None:
+            document["value"] = yield from _value(session, query, result.value)
+    except CommandError as error:
+        document["error"] = message_of(error)
+    return document
+
+
+def _type_name(stored: bytes | None, detail: Detail) -> str:
+    if stored is None:
+        return "absent"
+    if key_type := type_in(stored):
+        return key_type.label
+    if detail.is_counter:
+        return "counter"
+    return "conditional value" if detail.is_conditional else "value"
+
+
+def _value(session: Session, query: Query, stored: bytes) -> Steps[Json]:
+    """Return the start of a value. Of a large value, only the first parts are read."""
+    value = stored if query.collection else (yield from decode(session, query.key, stored))
+    size = length_of(value)
+    start = yield from read_range(session, query.key, value, 0, min(size, _SHOWN_BYTES))
+    return {
+        "size": size,
+        "parts": 0 if isinstance(value, bytes) else value.count,
+        "text": printable(start, keep="\n\t"),
+        "hex": start.hex(),
+    }
+
+
+def _explanation(session: Session, detail: Detail) -> Json:
+    is_merged = detail.rule == COUNTER.rule  # A typed key's header is stored like a counter.
+    return {
+        "rule": "all versions are merged, so none loses" if is_merged else plain_rule(detail.rule),
+        "versions": [] if is_merged else [_version(each) for each in detail.siblings],
+        "replicas": [
+            {
+                "node": node_name(session, each.node),
+                "answer": each.answer,
+                "versions": each.versions,
+                "vote": each.vote,
+                "latency_us": each.latency_us,
+                "is_fallback": not each.is_primary,
+                "is_unproven": not each.is_proven,
+                "is_repaired": each.node in detail.repaired,
+            }
+            for each in detail.replicas
+        ],
+    }
+
+
+def _version(sibling: SiblingReport) -> Json:
+    absence = "(expired)" if stored_expiry(sibling.expires_ms) else "(tombstone)"
+    return {
+        "dot": name_dot(Dot(sibling.actor, sibling.counter)),
+        "written_ms": ms_of_hlc(sibling.timestamp),
+        "won": sibling.won,
+        "value": absence if sibling.is_tombstone else stored_preview(sibling.value),
+    }

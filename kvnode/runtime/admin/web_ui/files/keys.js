@@ -1,0 +1,293 @@
+// The key browser. The URL's fragment is the query for keys.json, so every page can be linked to.
+// Keys and values reach the document only as text nodes.
+
+const LISTS = { keys: "Keys", collections: "Collections", conflicts: "Conflicts" };
+const ANSWERS = { record: ["good", "has the key"], hint: ["good", "has a hint"], absent: ["warn", "has no record"] };
+const NO_VALUE = "–";
+const main = document.querySelector("main");
+const byId = (id) => document.getElementById(id);
+
+let query = {};
+let loading = new AbortController();
+
+// ---- Building blocks ----
+
+function filled(node, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
+  node.append(...children.flat());
+  return node;
+}
+
+const element = (tag, attributes, ...children) => filled(document.createElement(tag), attributes, children);
+const shape = (tag, attributes, ...children) =>
+  filled(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+const data = (text) => element("bdi", {}, text);
+const note = (text) => element("p", { class: "note" }, text);
+const empty = (text) => element("p", { class: "empty" }, text);
+const failure = (text) => element("p", { id: "error", role: "alert", "data-tone": "bad" }, text);
+const toned = (tone, text) => element("span", { "data-tone": tone }, text);
+const count = (number, unit) => `${number.toLocaleString("en")} ${unit}${number === 1 ? "" : "s"}`;
+const encoded = (fields) => new URLSearchParams(Object.entries(fields).filter(([, value]) => value));
+const address = (fields) => `#${encoded({ keyspace: query.keyspace, ...fields })}`;
+const link = (fields, ...children) => element("a", { href: address(fields) }, ...children);
+const instant = (ms) => new Date(ms).toJSON()?.replace("T", " ").replace("Z", " UTC") ?? "the far future";
+
+function duration(ms) {
+  const [size, unit] = [[864e5, "day"], [36e5, "hour"], [6e4, "minute"]].find(([each]) => ms >= 2 * each) ?? [1e3, "second"];
+  return count(Math.round(ms / size), unit);
+}
+
+function button(label, action, isEnabled = true) {
+  const node = element("button", { id: label.toLowerCase(), type: "button" }, label);
+  node.disabled = !isEnabled;
+  node.addEventListener("click", action);
+  return node;
+}
+
+function card({ id, title, tools = [], width = "" }, ...children) {
+  const heading = element("div", { class: "heading" }, element("h2", {}, title), element("div", { class: "tabs" }, tools));
+  return element("section", { id, class: `card ${width}` }, heading, ...children);
+}
+
+function table(columns, rows, ifEmpty) {
+  if (!rows.length) return empty(ifEmpty);
+  const row = (tag, cells) => element("tr", {}, cells.map((cell) => element(tag, {}, cell)));
+  return element("table", {}, element("thead", {}, row("th", columns)), element("tbody", {}, rows.map((cells) => row("td", cells))));
+}
+
+function facts(attributes, terms) {
+  const fact = ([term, value]) => element("div", {}, element("dt", {}, term), element("dd", {}, value));
+  return element("dl", attributes, Object.entries(terms).map(fact));
+}
+
+// A cursor leads only forwards, so "Previous" uses the browser's history.
+function pager(cursor) {
+  if (!cursor && !query.cursor) return [];
+  return [
+    button("First", () => go({ ...query, cursor: "" }), query.cursor ?? false),
+    button("Previous", () => history.back(), history.state === "next"),
+    button("Next", () => go({ ...query, cursor }, "next"), cursor),
+  ];
+}
+
+// ---- Lists ----
+
+function namesPage({ rows, cursor }) {
+  const { view, collection, prefix } = query;
+  const target = (key) => (view === "keys" ? { view: "key", collection, key } : { view: "keys", collection: key });
+  const title = [...(collection ? ["Entries of ", data(collection)] : [LISTS[view]]), ...(prefix ? [" that begin with ", data(prefix)] : [])];
+  const cells = rows.map((row) => [link(target(row.key), data(row.key)), row.type, row.partition, row.replicas.join(", ")]);
+  return [card(
+    { id: "list", title, tools: pager(cursor) },
+    table(["Name", "Type", "Partition", "Replicas"], cells, `No ${query.cursor ? "more " : ""}${view} were found.`),
+    note(`${rows.length} on this page, in ${collection ? "key" : "ring"} order.`),
+  )];
+}
+
+function conflictsPage({ rows, cursor }, node) {
+  const cells = rows.map(({ key, collection, settled_ms, rule, losers }) => [
+    [link({ view: "key", collection, key }, data(key)), ...(collection ? [" in ", data(collection)] : [])],
+    settled_ms ? toned("good", `settled ${instant(settled_ms)}`) : toned("warn", "open"),
+    losers.map((each) => element("p", {}, data(each))),
+    rule || NO_VALUE,
+  ]);
+  return [card(
+    { id: "list", title: `Conflicts on ${node}`, tools: pager(cursor) },
+    table(["Key", "State", "Losing values", "Settled by"], cells, `No ${query.cursor ? "more " : ""}conflicts were found.`),
+    note([`These are the conflicts of the keys that ${node} replicates. `, element("code", {}, "kvnode conflicts"), " lists those of all nodes."]),
+  )];
+}
+
+// ---- Values ----
+
+function hexDump(bytes) {
+  const lines = [];
+  for (let at = 0; at < bytes.length; at += 16) {
+    const line = [...bytes.subarray(at, at + 16)];
+    const digits = line.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
+    const letters = line.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : ".")).join("");
+    lines.push(`${at.toString(16).padStart(4, "0")}  ${digits.padEnd(47)}  ${letters}`);
+  }
+  return lines.join("\n");
+}
+
+// Indents the original tokens, because parsing and printing would round large numbers.
+function indentedJson(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    return null;
+  }
+  let depth = 0;
+  const newline = () => `\n${"  ".repeat(Math.min(depth, 32))}`;
+  return text.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    switch (token) {
+      case "{": case "[": depth += 1; return token + newline();
+      case "}": case "]": depth -= 1; return newline() + token;
+      case ",": return token + newline();
+      case ":": return ": ";
+      default: return token.trim();
+    }
+  });
+}
+
+function valueCard({ size, text, hex }) {
+  const bytes = Uint8Array.from(hex.match(/../g) ?? [], (pair) => parseInt(pair, 16));
+  const isCut = bytes.length < size;
+  const decoded = new TextDecoder().decode(bytes, { stream: isCut });
+  const isBinary = /[\0-\x08\ufffd]/.test(decoded);
+  const formats = { Text: text, JSON: isCut || isBinary ? null : indentedJson(decoded), Hex: hexDump(bytes) };
+  const output = element("pre", { tabindex: 0 });
+  const tools = Object.keys(formats).map((name) => button(name, () => choose(name), formats[name] !== null));
+  function choose(name) {
+    output.textContent = formats[name];
+    output.dataset.format = name;
+    for (const each of tools) each.setAttribute("aria-pressed", each.textContent === name);
+  }
+  choose(isBinary ? "Hex" : /^[[{]/.test(formats.JSON ?? "") ? "JSON" : "Text");
+  const cut = isCut ? note(`Only the first ${count(bytes.length, "byte")} are shown.`) : [];
+  return card({ id: "content", title: "Value", tools, width: "wide" }, output, cut);
+}
+
+function contentCard({ value, members, error }) {
+  if (value) return valueCard(value);
+  const frame = { id: "content", title: "Value", width: "wide" };
+  if (!members) return card(frame, error ? failure(error) : empty("This key has no value."));
+  const ifEmpty = members.columns.length ? "No members were found." : "A HyperLogLog counts its members, but does not store them.";
+  const rows = members.rows.map((row) => row.map(data));
+  return card({ ...frame, title: "Members", tools: pager(members.cursor) }, table(members.columns, rows, ifEmpty));
+}
+
+// ---- One key ----
+
+function summaryCard({ type, value, members, expires_ms, ttl_ms }) {
+  const { keyspace, collection, key } = query;
+  const terms = { Type: type };
+  if (value) terms.Size = count(value.size, "byte") + (value.parts ? ` in ${count(value.parts, "part")}` : "");
+  if (members) terms.Size = (members.columns.length ? "" : "about ") + count(members.total, "member");
+  if (type !== "absent") terms.TTL = expires_ms ? [duration(ttl_ms), element("small", {}, ` until ${instant(expires_ms)}`)] : "no expiry";
+  terms.Keyspace = link({}, keyspace);
+  if (collection) terms.Collection = link({ collection }, data(collection));
+  return element("section", { class: "card" }, element("h1", {}, data(key)), facts({ id: "facts" }, terms));
+}
+
+function ringCard({ token, partition, partitions, replicas }) {
+  const share = parseInt(token, 16) / 2 ** 64;
+  const picture = shape(
+    "svg", { viewBox: "-50 -50 100 100", "aria-hidden": true },
+    shape("circle", { r: 41 }),
+    shape("circle", { r: 7, cy: -41, transform: `rotate(${360 * share})` }),
+    shape("text", { y: -26 }, "0"),
+    shape("text", { y: 4 }, `at ${(100 * share).toFixed(1)}%`),
+  );
+  const terms = { Token: data(token), Partition: `${partition} of ${partitions}`, Replicas: replicas.join(", ") };
+  return card({ id: "position", title: "Place on the ring", width: "narrow" }, element("div", { id: "place" }, picture, facts({}, terms)));
+}
+
+function explanationCards({ versions, replicas, rule }) {
+  // A stale replica can hold a version that has been replaced, and so is not among `versions`.
+  const dots = [...new Set([...versions.map((each) => each.dot), ...replicas.flatMap((each) => each.versions)])];
+  const winner = versions.find((each) => each.won)?.dot;
+  const badge = (dot) => element("span", { class: dot === winner ? "version won" : "version", title: dot }, `v${dots.indexOf(dot) + 1}`);
+  const versionRows = versions.map(({ dot, won, value, written_ms }) => [
+    [badge(dot), won ? "winner" : "sibling"],
+    data(value),
+    replicas.filter((each) => each.vote === dot).map((each) => each.node).join(", ") || NO_VALUE,
+    instant(written_ms),
+  ]);
+  const replacedRows = dots.slice(versions.length).map((dot) => [[badge(dot), "replaced"], NO_VALUE, NO_VALUE, NO_VALUE]);
+  const replicaRows = replicas.map((each) => [
+    each.node,
+    toned(...(ANSWERS[each.answer] ?? ["bad", each.answer])),
+    each.versions.length ? each.versions.map(badge) : NO_VALUE,
+    each.vote ? badge(each.vote) : NO_VALUE,
+    each.answer in ANSWERS ? `${(each.latency_us / 1e3).toFixed(1)} ms` : NO_VALUE,
+    [each.is_fallback && "fallback", each.is_unproven && "unproven", each.is_repaired && "repaired by this read"].filter(Boolean).join(", ") || NO_VALUE,
+  ]);
+  return [
+    card(
+      { id: "versions", title: "Versions" },
+      element("p", { id: "rule" }, "Decision: ", element("strong", {}, rule)),
+      versions.length ? table(["Version", "Value", "Votes", "Written"], [...versionRows, ...replacedRows]) : [],
+    ),
+    card(
+      { id: "replicas", title: "Replicas" },
+      table(["Node", "Response", "Holds", "Voted for", "Latency", "Notes"], replicaRows, "No replica was asked."),
+      note("A replica votes for a version by accepting it from the write's coordinator, not by repair."),
+    ),
+  ];
+}
+
+const keyPage = (key) => [summaryCard(key), contentCard(key), ringCard(key.ring), ...explanationCards(key)];
+
+// ---- Navigation ----
+
+async function request(fields, signal) {
+  // A relative URL would inherit a password from the page's URL, which fetch refuses.
+  const target = new URL(`keys.json?${encoded(fields)}`, location.origin + location.pathname);
+  const response = await fetch(target, { signal }).catch(() => {
+    throw new Error("This node is not responding.");
+  });
+  if (response.headers.get("Content-Type") !== "application/json") throw new Error(await response.text());
+  const body = await response.json();
+  if (!response.ok) throw new Error(body.error);
+  return body;
+}
+
+function renderSearch({ node, user, keyspaces }, prefixes) {
+  byId("source").textContent = `Read-only · served by ${node}${user && ` to ${user}`}`;
+  byId("keyspace").replaceChildren(...keyspaces.map(({ name }) => new Option(name, name)));
+  byId("keyspace").value = query.keyspace;
+  byId("prefix").value = query.prefix ?? "";
+  const current = query.collection ? "collections" : query.view === "key" ? "keys" : query.view;
+  const views = Object.keys(LISTS).filter((view) => view !== "conflicts" || !prefixes[0]);
+  byId("views").replaceChildren(...views.map((view) => element("a", { href: address({ view }), "aria-current": view === current }, LISTS[view])));
+  const permitted = prefixes.map((prefix) => link({ view: current, prefix }, data(prefix)));
+  byId("rights").replaceChildren(...(prefixes[0] ? ["You may read the names that begin with", ...permitted] : []));
+  byId("search").hidden = false;
+}
+
+async function load(signal) {
+  const site = await request({}, signal);
+  if (!site.keyspaces.length) throw new Error(`${site.user} may not read any keyspace.`);
+  const named = (name) => site.keyspaces.find((each) => each.name === name);
+  const keyspace = (named("default") ?? site.keyspaces[0]).name;
+  query = { view: "keys", keyspace, ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))) };
+  const prefixes = named(query.keyspace)?.prefixes ?? [];
+  if (!query.collection) query.prefix ??= prefixes[0];
+  renderSearch(site, prefixes);
+  let page = await request(query, signal);
+  if (query.view === "key") return keyPage(page);
+  while (page.cursor && !page.rows.length) page = await request({ ...query, cursor: page.cursor }, signal);
+  return query.view === "conflicts" ? conflictsPage(page, site.node) : namesPage(page);
+}
+
+async function render() {
+  loading.abort();
+  loading = new AbortController();
+  const { signal } = loading;
+  main.setAttribute("aria-busy", true);
+  const cards = await load(signal).catch((error) => [
+    card({ id: "failed", title: "This page cannot be shown", tools: [button("Retry", render)] }, failure(error.message)),
+  ]);
+  if (signal.aborted) return;
+  const focused = document.activeElement?.id;
+  main.replaceChildren(...cards);
+  main.setAttribute("aria-busy", false);
+  scrollTo(0, 0);
+  if (focused) byId(focused)?.focus();
+}
+
+function go(fields, state = null) {
+  history.pushState(state, "", address(fields));
+  render();
+}
+
+byId("search").addEventListener("submit", (event) => {
+  event.preventDefault();
+  go({ view: query.view === "collections" ? query.view : "keys", collection: query.collection, prefix: byId("prefix").value });
+});
+byId("open").addEventListener("click", () => go({ view: "key", collection: query.collection, key: byId("prefix").value }));
+byId("keyspace").addEventListener("change", ({ target }) => go({ keyspace: target.value, view: query.view in LISTS ? query.view : "keys" }));
+addEventListener("popstate", render);
+render();

@@ -1,0 +1,202 @@
+"""Tests of the key browser in headless Chromium. Set `KVNODE_PICTURES=DIR` to save screenshots."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import closing
+
+import pytest
+
+from bench.filled import fill
+from kvclient import Right
+from kvclient.testing import Cluster
+from kvnode.bench.workload import key_at
+from kvnode.core.versions.hlc import timestamp
+from kvnode.runtime.settings.toml import http_address
+from kvproto import kv_pb2, kv_pb2_grpc
+from tests.support.clients.browser import BROWSER, Browser, save_screenshots
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, wait_for_topology
+from tests.support.scale import scaled
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(BROWSER is None, reason="Chromium is not installed (Debian: chromium)"),
+]
+
+KEYS = scaled(2_000, soak=100_000)
+MARKUP = "<img src=x onerror=\"document.title='broken out'\">"
+CART = b'{"customer":12345678901234567890,"items":["%s"]}'
+LOADED = "document.querySelector('main').ariaBusy === 'false'"
+ALL_PAGES = """
+new Promise((resolve) => {
+  const names = [];
+  const turn = () => {
+    names.push(...[...document.querySelectorAll('#list td a')].map((each) => each.textContent));
+    const next = document.querySelector('#next:enabled');
+    if (next) return next.click();
+    observer.disconnect();
+    resolve(names);
+  };
+  const observer = new MutationObserver(turn);
+  observer.observe(document.querySelector('main'), { childList: true });
+  turn();
+})
+"""
+
+
+def texts(browser, selector):
+    return browser.run(f"[...document.querySelectorAll('{selector}')].map((e) => e.textContent)")
+
+
+def navigate(browser, script):
+    """Run a script that leads to another page, and wait until that page is shown."""
+    browser.run(f"document.querySelector('main').ariaBusy = 'true'; {script}")
+    browser.until(LOADED)
+
+
+def click(browser, label):
+    controls = "[...document.querySelectorAll(':is(form, main) :is(a, button)')]"
+    navigate(browser, f"{controls}.find((e) => e.textContent === {json.dumps(label)}).click()")
+
+
+def search(browser, text, button="Search"):
+    browser.run(f"document.querySelector('#prefix').value = {json.dumps(text)}")
+    click(browser, button)
+
+
+def all_pages(browser):
+    """Press Next until the last page, and return the names on all pages in sorted order."""
+    done = browser.call(
+        "Runtime.evaluate", expression=ALL_PAGES, awaitPromise=True, returnByValue=True
+    )
+    assert texts(browser, "#error") == []
+    return sorted(done["result"]["value"])
+
+
+@pytest.fixture
+def degraded(tmp_path):
+    """A filled cluster whose node n3 is down, and has lost a conflict by one vote to two."""
+    settings = f"{NO_SUSPICION}settle_after_ms = 3600000\n"
+    with closing(Nodes(tmp_path / "cluster", 3, settings=settings)) as nodes:
+        nodes.start()
+        nodes.stop()
+        fill(nodes.local, KEYS, 16, seed=1)
+        # The timestamps are fixed, so that the writes are concurrent however long a restart takes.
+        now_ms = time.time_ns() // 1_000_000
+        for side, item, age_ms in ((["n3"], b"coffee", 0), (["n1", "n2"], b"tea", 250)):
+            nodes.kill()
+            nodes.start(*side)
+            nodes.wait_linked()
+            put = kv_pb2.PutRequest(key=b"cart:ada", value=CART % item, w=len(side))
+            put.write_id, put.timestamp = item.ljust(16), timestamp(now_ms - age_ms)
+            put.ttl_ms = 86_400_000
+            with nodes.channel(side[0]) as channel:
+                kv_pb2_grpc.KVStub(channel).Put(put, timeout=30)
+        nodes.start("n3")
+        nodes.wait_linked()
+        with nodes.client(timeout=60) as db:
+            assert db.get("cart:ada", r=3) == CART % b"tea"
+            db.put_many(
+                {f"odd:{MARKUP}": MARKUP.encode(), b"odd:\xff": b"\xfe\0", rb"odd:\xff": b"slash"}
+            )
+            db.run_commands([("HSET", "odd:hash", MARKUP, b"\xff")])
+            db.collection(MARKUP).put("a&b=#%+ c", b"entry")
+        nodes.kill("n3")
+        yield nodes
+
+
+def test_all_keys_a_conflict_and_odd_names_are_browsed_while_a_node_is_down(degraded):
+    with Browser() as browser:
+        browser.show(f"http://{http_address(degraded.node('n1').address)}/keys.html")
+        browser.until(LOADED)
+        first = texts(browser, "#list td a")
+        click(browser, "Next")
+        assert set(first).isdisjoint(texts(browser, "#list td a"))
+        click(browser, "Previous")
+        assert texts(browser, "#list td a") == first
+
+        click(browser, "Conflicts")
+        assert "coffee" in texts(browser, "#list tbody")[0]
+        click(browser, "cart:ada")
+        assert "most votes: 2 to 1" in texts(browser, "#rule")[0]
+        assert sorted(texts(browser, "#replicas tr:has(td:nth-child(4) .won) td:first-child")) == [
+            "n1",
+            "n2",
+        ]
+        assert texts(browser, "#replicas tr:has([data-tone=bad]) td:first-child") == ["n3"]
+        assert '\n  "customer": 12345678901234567890,\n' in texts(browser, "pre")[0]
+        assert "24 hours" in texts(browser, "#facts")[0]
+        save_screenshots(browser, "key-conflict")
+
+        search(browser, "odd:")
+        save_screenshots(browser, "key-list")
+        assert all_pages(browser) == [f"odd:{MARKUP}", r"odd:\\xff", r"odd:\xff", "odd:hash"]
+        for name, content in {
+            f"odd:{MARKUP}": MARKUP,
+            r"odd:\xff": "0000  fe 00",
+            r"odd:\\xff": "slash",
+            "odd:hash": MARKUP + r"\xff",
+        }.items():
+            search(browser, name)
+            click(browser, name)
+            assert texts(browser, "h1") == [name]
+            assert content in texts(browser, "#content")[0]
+            assert texts(browser, "img") == []
+        save_screenshots(browser, "key-hash")
+
+        for label in ("Collections", MARKUP, "a&b=#%+ c"):
+            click(browser, label)
+        assert texts(browser, "pre") == ["entry"]
+        browser.run("document.querySelector('#hex').click()")
+        assert "65 6e 74 72 79" in texts(browser, "pre")[0]
+
+        click(browser, "Keys")
+        search(browser, "bench:")
+        assert all_pages(browser) == [key_at(number, 16).decode() for number in range(KEYS)]
+        browser.set_viewport(width=360)
+        assert browser.run("document.documentElement.scrollWidth") <= 360
+        assert browser.errors == []
+
+
+def test_a_user_who_is_limited_to_a_prefix_sees_nothing_else():
+    with Cluster(3, links=False, is_secured=True) as cluster, Browser() as browser:
+        with cluster.client(timeout=60) as db:
+            db.create_keyspace("carts")
+            rights = [Right("read", "carts", "cart:"), Right("write")]
+            db.create_user("shop", password="password", rights=rights)
+            wait_for_topology(db)
+            db.put("cart:1", b"secret")
+            carts = db.keyspace("carts")
+            for prefix, value in (("cart:", b"public"), ("other:", b"secret")):
+                carts.put(f"{prefix}1", value)
+                carts.collection(f"{prefix}room").put("cart:1", value)
+                carts.run_commands(
+                    [("RPUSH", f"{prefix}list", value), ("SET", f"{prefix}large", value * 200_000)]
+                )
+        # Chromium does not know the test cluster's certificate authority.
+        browser.call("Security.setIgnoreCertificateErrors", ignore=True)
+        browser.show(f"https://shop:password@{http_address(cluster.node('n1').address)}/keys.html")
+        browser.until(LOADED)
+        assert texts(browser, "option") == ["carts"]
+        names = all_pages(browser)
+        assert names == ["cart:1", "cart:large", "cart:list"]
+        for name in names:
+            search(browser, name, "Open key")
+            assert "public" in texts(browser, "#content")[0]
+        click(browser, "Collections")
+        assert all_pages(browser) == ["cart:room"]
+        for query in (
+            "prefix=",
+            "prefix=cart",
+            "view=conflicts",
+            "view=collections&prefix=other",
+            "collection=other:room&prefix=cart:",
+            "view=key&collection=other:room&key=cart:1",
+            "view=key&keyspace=default&key=cart:1",
+            *(f"view=key&key=other:{name}" for name in ("1", "list", "large", "absent")),
+        ):
+            navigate(browser, f"location.hash = '{query}'")
+            assert "shop may not read" in texts(browser, "#failed")[0], query
+            assert "secret" not in texts(browser, "body")[0]
+        assert browser.errors == []
