@@ -106,4 +106,5 @@ class KeyBrowser:
                 return (yield from listings.conflicts(self._conflicts, query))
             case "key":
                 return (yield from key_view(session, query))
-        raise CommandError("view must be keyspaces, keys, collections, conflicts or key")
+            case _:
+                raise CommandError("view must be keyspaces, keys, collections, conflicts or key")

@@ -28,21 +28,6 @@ KEYS = scaled(2_000, soak=100_000)
 MARKUP = "<img src=x onerror=\"document.title='broken out'\">"
 CART = b'{"customer":12345678901234567890,"items":["%s"]}'
 LOADED = "document.querySelector('main').ariaBusy === 'false'"
-ALL_PAGES = """
-new Promise((resolve) => {
-  const names = [];
-  const turn = () => {
-    names.push(...[...document.querySelectorAll('#list td a')].map((each) => each.textContent));
-    const next = document.querySelector('#next:enabled');
-    if (next) return next.click();
-    observer.disconnect();
-    resolve(names);
-  };
-  const observer = new MutationObserver(turn);
-  observer.observe(document.querySelector('main'), { childList: true });
-  turn();
-})
-"""
 
 
 def texts(browser, selector):
@@ -67,11 +52,24 @@ def search(browser, text, button="Search"):
 
 def all_pages(browser):
     """Press Next until the last page, and return the names on all pages in sorted order."""
-    done = browser.call(
-        "Runtime.evaluate", expression=ALL_PAGES, awaitPromise=True, returnByValue=True
-    )
+    names = texts(browser, "#list td a")
+    while texts(browser, "#show-next:enabled"):
+        click(browser, "Next")
+        names += texts(browser, "#list td a")
     assert texts(browser, "#error") == []
-    return sorted(done["result"]["value"])
+    return sorted(names)
+
+
+def all_names(nodes, prefix):
+    """Follow the cursors as `all_pages` does, but without the cost of drawing each page."""
+    names, cursor = [], ""
+    while True:
+        page = json.loads(
+            nodes.page("n1", f"/keys.json?view=keys&prefix={prefix}&cursor={cursor}")[1]
+        )
+        names += [row["key"] for row in page["rows"]]
+        if not (cursor := page["cursor"]):
+            return sorted(names)
 
 
 @pytest.fixture
@@ -130,7 +128,6 @@ def test_all_keys_a_conflict_and_odd_names_are_browsed_while_a_node_is_down(degr
         save_screenshots(browser, "key-conflict")
 
         search(browser, "odd:")
-        save_screenshots(browser, "key-list")
         assert all_pages(browser) == [f"odd:{MARKUP}", r"odd:\\xff", r"odd:\xff", "odd:hash"]
         for name, content in {
             f"odd:{MARKUP}": MARKUP,
@@ -143,20 +140,21 @@ def test_all_keys_a_conflict_and_odd_names_are_browsed_while_a_node_is_down(degr
             assert texts(browser, "h1") == [name]
             assert content in texts(browser, "#content")[0]
             assert texts(browser, "img") == []
-        save_screenshots(browser, "key-hash")
 
         for label in ("Collections", MARKUP, "a&b=#%+ c"):
             click(browser, label)
         assert texts(browser, "pre") == ["entry"]
-        browser.run("document.querySelector('#hex').click()")
+        browser.run("document.querySelector('#show-hex').click()")
         assert "65 6e 74 72 79" in texts(browser, "pre")[0]
 
         click(browser, "Keys")
-        search(browser, "bench:")
-        assert all_pages(browser) == [key_at(number, 16).decode() for number in range(KEYS)]
+        expected = [key_at(number, 16).decode() for number in range(KEYS)]
+        search(browser, expected[0].removesuffix("00"))
+        assert all_pages(browser) == expected[:100]
         browser.set_viewport(width=360)
         assert browser.run("document.documentElement.scrollWidth") <= 360
         assert browser.errors == []
+    assert all_names(degraded, "bench:") == expected
 
 
 def test_a_user_who_is_limited_to_a_prefix_sees_nothing_else():

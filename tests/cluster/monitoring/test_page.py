@@ -114,6 +114,8 @@ def test_web_ui_shows_a_loaded_cluster_and_then_a_failed_node(loaded: Nodes) -> 
         for chart in ("#throughput", "#latency"):
             assert "now" in browser.run(text(chart)), "the time axis is labelled"
         save_screenshots(browser, "healthy")
+        links = "[...document.querySelectorAll('#keys a')]"
+        hot_key = browser.run(f"{links}.find((a) => a.text === {json.dumps(MARKUP)}).href")
         loaded.kill("n3")
         try:
             browser.until(
@@ -126,6 +128,8 @@ def test_web_ui_shows_a_loaded_cluster_and_then_a_failed_node(loaded: Nodes) -> 
             loaded.wait_linked()
         browser.until(f"{ALL_UP} && {ring_is('healthy')}")
         assert browser.run(count("img")) == 0
+        browser.show(hot_key)
+        browser.until(f"{text('h1')} === {json.dumps(MARKUP)} && {text('pre')} === 'v'")
         assert browser.errors == []
 
 
@@ -147,6 +151,8 @@ def test_web_ui_is_neutral_while_loading_and_works_on_a_phone_and_by_keyboard(tr
         browser.set_viewport(width=360)
         browser.until(f"{background} === 'rgb(244, 245, 247)'")
 
+        browser.press("Tab")
+        assert browser.run("document.activeElement.href") == f"{url(trio)}keys.html"
         browser.press("Tab")
         focused = browser.run("document.activeElement.textContent")
         assert focused in trio.ids

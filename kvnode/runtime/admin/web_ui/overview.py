@@ -27,6 +27,7 @@ from kvnode.core.ring.topology import Keyspace, Member, Topology
 from kvnode.runtime.admin.web_ui.event_log import merge_events
 from kvnode.runtime.admin.web_ui.findings import findings, headline
 from kvnode.runtime.admin.web_ui.headroom import FailureImpact, Health, ReplicaOverlap
+from kvnode.runtime.admin.web_ui.key_text import escape
 from kvnode.runtime.admin.web_ui.snapshot import (
     DOWN,
     SILENT,
@@ -328,19 +329,13 @@ def _keys(cluster: ClusterSnapshot) -> list[Json]:
     return [
         {
             "keyspace": keyspace,
-            "collection": _text(collection),
-            "key": _text(key),
+            "collection": escape(collection),
+            "key": escape(key),
             "per_s": round(rate, 1),
             "share": round(min(1.0, rate / total), 3) if total else 0.0,
         }
         for (keyspace, collection, key), rate in per_s.most_common(_KEYS)
     ]
-
-
-def _text(name: bytes) -> str:
-    """Decode a key for display, escaping invalid UTF-8 and unprintable characters."""
-    text = name.decode(errors="backslashreplace")
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def _ring(topology: Topology) -> Json:

@@ -2,7 +2,7 @@
 // Keys and values reach the document only as text nodes.
 
 const LISTS = { keys: "Keys", collections: "Collections", conflicts: "Conflicts" };
-const ANSWERS = { record: ["good", "has the key"], hint: ["good", "has a hint"], absent: ["warn", "has no record"] };
+const ANSWERS = { record: ["good", "has a record"], hint: ["good", "has a hint"], absent: ["warn", "has no record"] };
 const NO_VALUE = "–";
 const main = document.querySelector("main");
 const byId = (id) => document.getElementById(id);
@@ -38,7 +38,7 @@ function duration(ms) {
 }
 
 function button(label, action, isEnabled = true) {
-  const node = element("button", { id: label.toLowerCase(), type: "button" }, label);
+  const node = element("button", { id: `show-${label.toLowerCase()}`, type: "button" }, label);
   node.disabled = !isEnabled;
   node.addEventListener("click", action);
   return node;

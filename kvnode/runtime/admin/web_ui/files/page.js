@@ -233,12 +233,17 @@ function renderOperations(operations) {
   });
 }
 
+function browserLink(query, content) {
+  return Object.assign(element("a", content), { href: `keys.html#${new URLSearchParams(query)}` });
+}
+
 function renderHotKeys(keys) {
   renderTable("keys", keys.slice(0, HOT_KEYS_SHOWN), {
     keyOf: (each) => JSON.stringify([each.keyspace, each.collection, each.key]),
     header(each) {
       const parents = [each.collection, each.keyspace === "default" ? "" : each.keyspace].filter(Boolean);
-      return [element("bdi", each.key), ...parents.map((name) => element("small", " in ", element("bdi", name)))];
+      const query = { view: "key", keyspace: each.keyspace, collection: each.collection, key: each.key };
+      return [browserLink(query, element("bdi", each.key)), ...parents.map((name) => element("small", " in ", element("bdi", name)))];
     },
     cells: (each) => [rate(each.per_s), percent(each.share)],
   });
@@ -247,6 +252,7 @@ function renderHotKeys(keys) {
 function renderTasks(tasks) {
   renderList(byId("tasks"), tasks, (task) => task.what, (item, task) => {
     const texts = [task.what, whole.format(task.count), ...task.lines];
+    if (!item.firstChild && task.what === "Keys with open conflicts") item.append(browserLink({ view: "conflicts" }, task.what));
     while (item.children.length > texts.length) item.lastChild.remove();
     while (item.children.length < texts.length) item.append(element(item.children.length < 2 ? "span" : "small"));
     texts.forEach((text, index) => setText(item.children[index], text));

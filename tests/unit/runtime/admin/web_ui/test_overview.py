@@ -113,8 +113,8 @@ def test_ring_is_omitted_if_the_browser_has_the_current_epoch():
         (b"user:1", "user:1"),
         ("Grüße".encode(), "Grüße"),
         (b"\xff\x00", "\\xff\\x00"),
-        (b"a\nb\x1b[2J", "a\\nb\\x1b[2J"),
-        ("\u202eback".encode(), "\\u202eback"),
+        (b"a\nb\x1b[2J", "a\\x0ab\\x1b[2J"),
+        ("\u202eback".encode(), "\\xe2\\x80\\xaeback"),
         (b"</script><script>alert(1)", "</script><script>alert(1)"),
     ],
 )
@@ -129,8 +129,8 @@ def test_web_ui_never_inserts_markup():
     unsafe_apis = (
         r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser|srcdoc|eval\(|Function\("
     )
-    assert re.findall(unsafe_apis, TEXTS["page.js"]) == []
-    assert re.findall(r"\son\w+=|<script>|style=", TEXTS["index.html"]) == []
+    assert re.findall(unsafe_apis, TEXTS["page.js"] + TEXTS["keys.js"]) == []
+    assert re.findall(r"\son\w+=|<script>|style=", TEXTS["index.html"] + TEXTS["keys.html"]) == []
 
 
 def test_web_ui_loads_no_external_resources():
