@@ -189,6 +189,7 @@ def test_only_the_cli_prints() -> None:
         "kvnode/storage",
         "kvnode/runtime",
         "kvnode/redis",
+        "kvnode/browser",
         "kvnode/lifecycle",
         "client/kvclient",
     )
