@@ -7,6 +7,7 @@ partition, or show that one replica is stale. These requests go to one node, and
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from kvclient.results import WriteResult
@@ -63,9 +64,15 @@ class Coordinator:
 
     def _call(self, method: str, request: bytes) -> bytes:
         path = f"/kvnode.v1.KV/{method}"
-        try:
+
+        def call() -> bytes:
             return asyncio.run(
                 call_unary(self.node.address, path, request, timeout_s=_TIMEOUT_S, tls=usual())
             )
+
+        try:
+            # In the main thread, Ctrl-C could interrupt the construction of the event loop.
+            with ThreadPoolExecutor(1) as thread:
+                return thread.submit(call).result()
         except StreamEnded as error:
             raise KitError(f"the {method.lower()} via {self.node.id} failed: {error}") from error
