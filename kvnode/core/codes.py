@@ -62,6 +62,7 @@ class ErrorCode(IntEnum):
     PERMISSION_DENIED = 10
     STALE_EPOCH = 11
     INTERNAL = 12
+    CURSOR_EXPIRED = 13
 
 
 class Outcome(IntEnum):

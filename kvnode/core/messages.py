@@ -35,6 +35,7 @@ from kvnode.core.codes import ErrorCode as ErrorCode
 from kvnode.core.codes import Outcome as Outcome
 from kvnode.core.codes import Status as Status
 from kvnode.core.codes import WriteKind as WriteKind
+from kvnode.core.feed_calls import ChangesAbandoned, ChangesResult, ClientChanges
 from kvnode.core.instants import Instant as Instant
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.ballots import Ballot
@@ -335,6 +336,8 @@ class ConflictsRestored:
 Event = (
     ClientOps
     | ClientLists
+    | ClientChanges
+    | ChangesAbandoned
     | PeerRequests
     | PeerReplies
     | PeerUp
@@ -366,6 +369,8 @@ class Outbox:
     held_clients: dict[SessionId, list[Result]] = field(default_factory=dict)
     scans: list[Scan] = field(default_factory=list)
     pages: list[tuple[SessionId, ListResult | Failure]] = field(default_factory=list)
+    changes: tuple[tuple[SessionId, ChangesResult | Failure], ...] = ()
+    """The responses to calls of the change feed."""
     held_restored: list[tuple[int, bool]] = field(default_factory=list)
     """The id of each `ConflictsRestored` event, and whether the conflict log had space for the
     event's entries.
