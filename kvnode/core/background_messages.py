@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import NamedTuple, assert_never
 
 from kvnode.core.codes import Status
+from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.scan_messages import SliceRequest, SliceResponse, refuse_slice
 from kvnode.core.versions.dvvset import Dot
@@ -271,12 +272,28 @@ class PrunedResponse(NamedTuple):
 
 ExchangeRequest = RootsRequest | HashesRequest | KeysRequest | TakeOver
 ExchangeResponse = RootsResponse | HashesResponse | KeysResponse
-EXCHANGE_REQUESTS = (RootsRequest, HashesRequest, KeysRequest, TakeOver, SliceRequest)
-EXCHANGE_RESPONSES = (RootsResponse, HashesResponse, KeysResponse, SliceResponse)
+EXCHANGE_REQUESTS = (
+    RootsRequest,
+    HashesRequest,
+    KeysRequest,
+    TakeOver,
+    SliceRequest,
+    JournalRequest,
+)
+EXCHANGE_RESPONSES = (
+    RootsResponse,
+    HashesResponse,
+    KeysResponse,
+    SliceResponse,
+    JournalResponse,
+    JournalWake,
+)
 SettleRequest = StateRequest | LogLosers | Prune | KeepLosers
 SettleResponse = StateResponse | LoggedResponse | PrunedResponse
-BackgroundRequest = ExchangeRequest | SettleRequest | SliceRequest
-BackgroundResponse = ExchangeResponse | SettleResponse | SliceResponse
+BackgroundRequest = ExchangeRequest | SettleRequest | SliceRequest | JournalRequest
+BackgroundResponse = (
+    ExchangeResponse | SettleResponse | SliceResponse | JournalResponse | JournalWake
+)
 SETTLE_REQUESTS = (StateRequest, LogLosers, Prune, KeepLosers)
 SETTLE_RESPONSES = (StateResponse, LoggedResponse, PrunedResponse)
 
@@ -300,6 +317,8 @@ def refuse(request: BackgroundRequest) -> BackgroundResponse | None:
             return PrunedResponse(request.id, is_done=False)
         case SliceRequest():
             return refuse_slice(request, Status.REFUSED_EPOCH)
+        case JournalRequest():
+            return JournalResponse(request.id, Status.REFUSED_EPOCH)
         case _:
             assert_never(request)
 

@@ -37,6 +37,7 @@ from kvnode.core.codes import Status as Status
 from kvnode.core.codes import WriteKind as WriteKind
 from kvnode.core.feed_calls import ChangesAbandoned, ChangesResult, ClientChanges
 from kvnode.core.instants import Instant as Instant
+from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
@@ -171,6 +172,9 @@ PeerMessage = (
     | SettleResponse
     | SliceRequest
     | SliceResponse
+    | JournalRequest
+    | JournalResponse
+    | JournalWake
     | Ballot
     | MemberStatus
 )
