@@ -63,6 +63,8 @@ class FeatureLevel(IntEnum):
     """Reports its subscribers to other nodes (kvnode.redis.commands.subscriber_counts)."""
     SUMMARIES = V0_4
     """Answers for the sizes and ranks of typed keys from memory (kvnode.core.summaries)."""
+    FEED = V0_4
+    """Keeps and serves a journal for the change feed, and delivers keyspace notifications."""
     REMNANTS = V0_4
     """Accepts and reads proposals for former counters and typed keys
     (kvnode.core.conditional.remnants).

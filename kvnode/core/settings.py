@@ -312,6 +312,15 @@ class Limits:
         high=200,
         doc="Maximum delay between attempts to reconnect to a peer.",
     )
+    feed_bytes: int = _limit(
+        1 << 30,
+        unit="bytes",
+        low=1,
+        high=1 << 44,
+        doc="Disk space for this node's journals of the change feed. Beyond it, the oldest "
+        "entries are removed before their retention ends, which can expire a slow consumer's "
+        "cursor.",
+    )
     hint_bytes: int = _limit(
         1 << 30,
         unit="bytes",

@@ -2066,6 +2066,7 @@ class Topology(_message.Message):
     PAUSED_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     CONDITIONAL_WRITES_FIELD_NUMBER: _builtins.int
+    DEPARTED_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     name: _builtins.str
     epoch: _builtins.int
@@ -2106,6 +2107,10 @@ class Topology(_message.Message):
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
         """Sent only between nodes."""
 
+    @_builtins.property
+    def departed(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalEnd]:
+        """For the change feed: the members that left most recently."""
+
     def __init__(
         self,
         *,
@@ -2126,14 +2131,43 @@ class Topology(_message.Message):
         paused: _builtins.bool = ...,
         users: _abc.Iterable[Global___User] | None = ...,
         conditional_writes: _builtins.bool = ...,
+        departed: _abc.Iterable[Global___JournalEnd] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "conditional_writes", b"conditional_writes", "dropped", b"dropped", "epoch", b"epoch", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "conditional_writes", b"conditional_writes", "departed", b"departed", "dropped", b"dropped", "epoch", b"epoch", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Topology: _TypeAlias = Topology  # noqa: Y015
+
+@_typing.final
+class JournalEnd(_message.Message):
+    """The end of a member's journal of changes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    JOURNAL_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The member's number."""
+    journal_id: _builtins.int
+    position: _builtins.int
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        journal_id: _builtins.int = ...,
+        position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["journal_id", b"journal_id", "number", b"number", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JournalEnd: _TypeAlias = JournalEnd  # noqa: Y015
 
 @_typing.final
 class PartitionRow(_message.Message):
@@ -2307,6 +2341,9 @@ class Keyspace(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     FLUSHED_FIELD_NUMBER: _builtins.int
     SKIP_ISOLATION_FIELD_NUMBER: _builtins.int
+    FEED_S_FIELD_NUMBER: _builtins.int
+    FEED_SINCE_FIELD_NUMBER: _builtins.int
+    NOTIFY_KEYSPACE_EVENTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     n: _builtins.int
     r: _builtins.int
@@ -2327,6 +2364,12 @@ class Keyspace(_message.Message):
     """The keyspace has been flushed, so its earlier lives are obsolete."""
     skip_isolation: _builtins.bool
     """The setting isolate_commands is false, so every member must run 0.4.0 or later."""
+    feed_s: _builtins.int
+    """The retention of the change feed in seconds. 0 if there is no feed."""
+    feed_since: _builtins.int
+    """The epoch that last turned the feed on."""
+    notify_keyspace_events: _builtins.str
+    """The flags that select Redis's keyspace notifications."""
     @_builtins.property
     def other(self) -> Global___KeyspaceNumbers:
         """Set while n, r or w are changing. A write must then satisfy both sets."""
@@ -2348,10 +2391,13 @@ class Keyspace(_message.Message):
         since: _builtins.int = ...,
         flushed: _builtins.bool = ...,
         skip_isolation: _builtins.bool = ...,
+        feed_s: _builtins.int = ...,
+        feed_since: _builtins.int = ...,
+        notify_keyspace_events: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["other", b"other"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "flushed", b"flushed", "life", b"life", "n", b"n", "name", b"name", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "skip_isolation", b"skip_isolation", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "feed_s", b"feed_s", "feed_since", b"feed_since", "flushed", b"flushed", "life", b"life", "n", b"n", "name", b"name", "notify_keyspace_events", b"notify_keyspace_events", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "skip_isolation", b"skip_isolation", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3198,6 +3244,7 @@ class Change(_message.Message):
     ALTER_USER_FIELD_NUMBER: _builtins.int
     REMOVE_USER_FIELD_NUMBER: _builtins.int
     SET_ISOLATION_FIELD_NUMBER: _builtins.int
+    SET_FEED_FIELD_NUMBER: _builtins.int
     WEIGHS_FIELD_NUMBER: _builtins.int
     drop_keyspace: _builtins.str
     transfers: Global___TransferOrder.ValueType
@@ -3232,6 +3279,10 @@ class Change(_message.Message):
     def set_isolation(self) -> Global___KeyspaceIsolation:
         """May follow the create_keyspace of the same request."""
 
+    @_builtins.property
+    def set_feed(self) -> Global___KeyspaceFeed:
+        """May follow the create_keyspace of the same request."""
+
     def __init__(
         self,
         *,
@@ -3248,13 +3299,14 @@ class Change(_message.Message):
         alter_user: Global___UserSettings | None = ...,
         remove_user: _builtins.str = ...,
         set_isolation: Global___KeyspaceIsolation | None = ...,
+        set_feed: Global___KeyspaceFeed | None = ...,
         weighs: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation", "set_feed"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3567,6 +3619,42 @@ class KeyspaceIsolation(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KeyspaceIsolation: _TypeAlias = KeyspaceIsolation  # noqa: Y015
+
+@_typing.final
+class KeyspaceFeed(_message.Message):
+    """How a keyspace reports its changes. Unset fields keep their values."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    FEED_S_FIELD_NUMBER: _builtins.int
+    NOTIFY_KEYSPACE_EVENTS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    feed_s: _builtins.int
+    """The retention of the change feed in seconds. 0 turns it off."""
+    notify_keyspace_events: _builtins.str
+    """The flags that select Redis's keyspace notifications."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        feed_s: _builtins.int | None = ...,
+        notify_keyspace_events: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_feed_s", b"_feed_s", "_notify_keyspace_events", b"_notify_keyspace_events", "feed_s", b"feed_s", "notify_keyspace_events", b"notify_keyspace_events"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_feed_s", b"_feed_s", "_notify_keyspace_events", b"_notify_keyspace_events", "feed_s", b"feed_s", "name", b"name", "notify_keyspace_events", b"notify_keyspace_events"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__feed_s: _TypeAlias = _typing.Literal["feed_s"]  # noqa: Y015
+    _WhichOneofArgType__feed_s: _TypeAlias = _typing.Literal["_feed_s", b"_feed_s"]  # noqa: Y015
+    _WhichOneofReturnType__notify_keyspace_events: _TypeAlias = _typing.Literal["notify_keyspace_events"]  # noqa: Y015
+    _WhichOneofArgType__notify_keyspace_events: _TypeAlias = _typing.Literal["_notify_keyspace_events", b"_notify_keyspace_events"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__feed_s) -> _WhichOneofReturnType__feed_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__notify_keyspace_events) -> _WhichOneofReturnType__notify_keyspace_events | None: ...
+
+Global___KeyspaceFeed: _TypeAlias = KeyspaceFeed  # noqa: Y015
 
 @_typing.final
 class ChangeTopologyResponse(_message.Message):

@@ -11,7 +11,7 @@ Invariants:
 - A proposal is applied at most once, however often it is retried with the same id.
 - Every proposal gets exactly one outcome, at its deadline at the latest.
 - Nothing is proposed while a member may run release 0.1.0, which would drop unknown fields.
-- Likewise, `isolate_commands` is first turned off only when every member has announced 0.4.0.
+- Likewise, a keyspace setting of 0.4.0 is first used only when every member has announced 0.4.0.
 
 See Lamport, "Paxos Made Simple" (2001).
 """
@@ -351,12 +351,12 @@ class Proposer:
 
         Once the setting is in use, the handshake turns such members away.
         """
-        if self._topology.skips_isolation or not wanted.skips_isolation:
+        if self._topology.v0_4_setting or not wanted.v0_4_setting:
             return None
-        if older := self._peer_levels.unconfirmed(FeatureLevel.LATCHES, self._topology.members):
+        if older := self._peer_levels.unconfirmed(FeatureLevel.V0_4, self._topology.members):
             return ProposalOutcome(
                 ProposalResult.UNAVAILABLE,
-                why="isolate_commands = false needs version 0.4.0 or later on every node: "
+                why=f"{wanted.v0_4_setting} needs version 0.4.0 or later on every node: "
                 f"upgrade or start {', '.join(older)}",
             )
         return None

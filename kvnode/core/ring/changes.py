@@ -201,7 +201,8 @@ def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: i
     n = settings.get("n", min(3, nodes))
     _check_replication_factor(name, n, nodes)
     numbers = {"n": n, "r": n // 2 + 1, "w": n // 2 + 1}
-    keyspace = _new_keyspace(name, numbers | dict(settings) | {"generation": epoch})
+    epochs = {"generation": epoch, "feed_since": epoch if settings.get("feed_s") else 0}
+    keyspace = _new_keyspace(name, numbers | dict(settings) | epochs)
     return with_keyspaces(topology, (*topology.keyspaces, keyspace))
 
 
@@ -211,6 +212,8 @@ def _altered(
     numbers = {name: settings[name] for name in ReplicationSettings._fields if name in settings}
     others = {name: value for name, value in settings.items() if name not in numbers}
     now = Keyspace(**{**_fields(keyspace), **others})
+    if bool(now.feed_s) != bool(keyspace.feed_s):
+        now = replace(now, feed_since=epoch if now.feed_s else 0)
     target = (
         keyspace.other
         if keyspace.other and keyspace.stage is TransferStage.FILLING

@@ -20,6 +20,7 @@ from kvnode.core.ring.types import VACANT, PreferenceList
 from kvnode.core.ring.types import AppliedChange as AppliedChange
 from kvnode.core.ring.types import DroppedKeyspace as DroppedKeyspace
 from kvnode.core.ring.types import Durability as Durability
+from kvnode.core.ring.types import JournalEnd as JournalEnd
 from kvnode.core.ring.types import Keyspace as Keyspace
 from kvnode.core.ring.types import Member as Member
 from kvnode.core.ring.types import MemberState as MemberState
@@ -89,6 +90,8 @@ class Topology:
     """The users, ordered by name. The user `admin` is listed only if it has been changed."""
     has_conditional_writes: bool = False
     """Whether conditional writes are enabled (kvnode.core.paxos.enabling). It is never reset."""
+    departed: tuple[JournalEnd, ...] = ()
+    """The journal ends of the members that left most recently, in order. Lost members have none."""
     message: bytes = field(default=b"", repr=False, compare=False)
     """The encoded form in which another node sent this topology. It is passed on unchanged, because
     a newer version may have added fields (kvnode.runtime.topology_codec).
@@ -163,9 +166,21 @@ class Topology:
         return any(k.flushed for k in self.keyspaces) or any(k.flushed for k in self.dropped)
 
     @property
-    def skips_isolation(self) -> bool:
-        """Whether a keyspace has `isolate_commands = false`."""
-        return not all(keyspace.isolate_commands for keyspace in self.keyspaces)
+    def has_feed(self) -> bool:
+        """Whether a keyspace has a change feed."""
+        return any(keyspace.feed_s for keyspace in self.keyspaces)
+
+    @property
+    def v0_4_setting(self) -> str | None:
+        """A keyspace setting in use that versions before 0.4.0 would drop, or None."""
+        for keyspace in self.keyspaces:
+            if not keyspace.isolate_commands:
+                return "isolate_commands = false"
+            if keyspace.notify_keyspace_events:
+                return "notify_keyspace_events"
+            if keyspace.feed_s:
+                return "a change feed"
+        return None
 
     @property
     def discarded_at(self) -> int:

@@ -130,6 +130,12 @@ class Keyspace:
     durability: Durability = Durability.FSYNC
     isolate_commands: bool = True
     """Whether Redis commands take latches at their keys' replicas (kvnode.core.latches)."""
+    feed_s: int = 0
+    """The seconds for which the change feed retains changes, or 0 if there is no feed."""
+    feed_since: int = 0
+    """The epoch that last turned the feed on, or 0 if it is off or as old as the cluster."""
+    notify_keyspace_events: str = ""
+    """The flags that select Redis's keyspace notifications."""
     generation: int = 0
     """The keyspace's generation: the epoch that created or last flushed it, or 0 if it is as old as
     the cluster. Storage keys include it, so a later generation never reads this one's data.
@@ -227,6 +233,15 @@ class TargetReplicas(NamedTuple):
 
     partition: int
     owners: PreferenceList
+
+
+class JournalEnd(NamedTuple):
+    """The end of a member's journal. A consumer that has read this far has missed none of it."""
+
+    number: int
+    """The member's number."""
+    journal_id: int
+    position: int
 
 
 class AppliedChange(NamedTuple):

@@ -258,7 +258,7 @@ class NodeIdentity:
         one. It would store and forward only part of the topology, and find nothing in the keyspaces
         created since. A version without conditional writes cannot join a cluster that uses them,
         because it would treat two Paxos proposals as siblings. A version without flushes would keep
-        the flushed data forever, and one without `isolate_commands` would drop that setting.
+        the flushed data forever, and one before 0.4.0 would drop the newer keyspace settings.
         """
         if level_of(hello) < FeatureLevel.V0_4 and (why := self._needs_v0_4(hello.node)):
             return why
@@ -284,9 +284,9 @@ class NodeIdentity:
 
     def _needs_v0_4(self, peer: str) -> str | None:
         """Return why a peer of an earlier version than 0.4.0 is turned away, or None."""
-        if not self.topology.skips_isolation:
+        if (setting := self.topology.v0_4_setting) is None:
             return None
-        return self._too_old(peer, "in which a keyspace has isolate_commands = false", "0.4.0")
+        return self._too_old(peer, f"in which a keyspace has {setting}", "0.4.0")
 
     def _needs_v0_3(self, peer: str) -> str | None:
         """Return why a peer of an earlier version than 0.3.0 is turned away, or None."""

@@ -206,7 +206,7 @@ def _fitting(keyspace: Keyspace, owning: int) -> Keyspace:
     """Cap n, r and w at the number of nodes, which may be below n after a disaster recovery."""
     n = min(keyspace.n, owning)
     r, w = min(keyspace.r, n), min(keyspace.w, n)
-    return dataclasses.replace(keyspace, n=n, r=r, w=w, generation=0)
+    return dataclasses.replace(keyspace, n=n, r=r, w=w, generation=0, feed_since=0)
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -324,6 +324,7 @@ def _keyspace(source: Source, name: str, table: Mapping[str, Any], nodes: int) -
         found[key] = table.get(key, n // 2 + 1)
         if found[key] > n:
             raise source.error(f"{label}: {key} is {found[key]}, more than its n, {n}", path, key)
+    found["feed_s"] = found.pop("feed")
     found["ttl_s"] = found.pop("ttl")
     found["resolve"] = Resolve(found["resolve"])
     found["durability"] = Durability(found["durability"])
@@ -385,8 +386,10 @@ def render(config: ClusterConfig) -> str:
 
 def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:
     values = dataclasses.asdict(keyspace) | {"ttl": keyspace.ttl_s}
+    # The defaults of these settings are omitted, because releases before 0.4.0 reject their keys.
+    values["feed"] = keyspace.feed_s or None
     if keyspace.isolate_commands:
-        values["isolate_commands"] = None  # Omitted, because releases before 0.4.0 reject the key.
+        values["isolate_commands"] = None
     return {setting.key: values[setting.key] for setting in KEYSPACE}
 
 

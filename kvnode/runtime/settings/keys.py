@@ -137,6 +137,14 @@ KEYSPACE: Final = (
         doc="Whether concurrent Redis commands on the same keys are isolated from each other. If "
         "false, they are faster but can interleave, and every node must run 0.4.0 or later.",
     ),
+    Setting(
+        key="feed",
+        kind=toml.whole(0, TTL_S_MAX),
+        default=0,
+        unit="seconds",
+        doc="How long the change feed retains changes. 0 turns the feed off. With a feed, every "
+        "node must run 0.4.0 or later.",
+    ),
 )
 
 
