@@ -33,6 +33,8 @@ class AsyncAdminApi:
         ttl: float | timedelta | None = None,
         durability: str | None = None,
         isolate_commands: bool | None = None,
+        feed: float | timedelta | None = None,
+        notify_keyspace_events: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Create a keyspace, which can be used as soon as the call returns.
@@ -55,6 +57,10 @@ class AsyncAdminApi:
             isolate_commands: Whether concurrent Redis commands on the same keys are isolated from
                 each other. Defaults to True. False is faster, and raises Unavailable unless every
                 node runs 0.4.0 or later.
+            feed: How long the change feed retains changes, in whole seconds or as a timedelta. By
+                default there is no feed. Every node must run 0.4.0 or later.
+            notify_keyspace_events: The flags that select Redis's keyspace notifications, such as
+                "KEA". Flags that include expiries turn the feed on.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -67,7 +73,9 @@ class AsyncAdminApi:
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
-        changes = change_requests.creation(wanted, isolate_commands=isolate_commands)
+        changes = change_requests.creation(
+            wanted, isolate_commands=isolate_commands, feed=feed, flags=notify_keyspace_events
+        )
         await self._make(*changes, timeout=timeout)
 
     async def alter_keyspace(
@@ -82,6 +90,8 @@ class AsyncAdminApi:
         ttl: float | timedelta | None = None,
         durability: str | None = None,
         isolate_commands: bool | None = None,
+        feed: float | timedelta | None = None,
+        notify_keyspace_events: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Change the settings of a keyspace. Settings that are omitted keep their values.
@@ -96,6 +106,9 @@ class AsyncAdminApi:
             ttl: The default TTL of values, in whole seconds or as a timedelta. 0 removes it.
             durability: "fsync" or "periodic"; see `create_keyspace`.
             isolate_commands: Whether Redis commands are isolated; see `create_keyspace`.
+            feed: The retention of the change feed, in whole seconds or as a timedelta. 0 turns the
+                feed off, which expires its cursors.
+            notify_keyspace_events: The flags of Redis's keyspace notifications, or "" for none.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -109,7 +122,9 @@ class AsyncAdminApi:
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
-        changes = change_requests.alteration(wanted, isolate_commands=isolate_commands)
+        changes = change_requests.alteration(
+            wanted, isolate_commands=isolate_commands, feed=feed, flags=notify_keyspace_events
+        )
         await self._make(*changes, timeout=timeout)
 
     async def drop_keyspace(self, name: str, *, timeout: float | None = None) -> None:

@@ -46,7 +46,11 @@ def keyspace_settings(
 
 
 def creation(
-    settings: pb.KeyspaceSettings, *, isolate_commands: bool | None = None
+    settings: pb.KeyspaceSettings,
+    *,
+    isolate_commands: bool | None = None,
+    feed: float | timedelta | None = None,
+    flags: str | None = None,
 ) -> list[pb.Change]:
     """Return the changes that create a keyspace."""
     name = settings.name
@@ -56,17 +60,23 @@ def creation(
         raise InvalidRequest(
             f"keyspace name {name!r} begins or ends with whitespace; did you mean {name.strip()!r}?"
         )
-    # The default is not sent, so that nodes before 0.4.0 accept the request.
+    # The defaults are not sent, so that nodes before 0.4.0 accept the request.
     isolation = [] if isolate_commands is True else _isolation(name, wanted=isolate_commands)
-    return [pb.Change(create_keyspace=settings), *isolation]
+    reporting = _feed(name, _whole_seconds("feed", feed) or None, None if flags == "" else flags)
+    return [pb.Change(create_keyspace=settings), *isolation, *reporting]
 
 
 def alteration(
-    settings: pb.KeyspaceSettings, *, isolate_commands: bool | None = None
+    settings: pb.KeyspaceSettings,
+    *,
+    isolate_commands: bool | None = None,
+    feed: float | timedelta | None = None,
+    flags: str | None = None,
 ) -> list[pb.Change]:
     """Return the changes that alter a keyspace's settings."""
     changes = [pb.Change(alter_keyspace=settings)] if len(settings.ListFields()) > 1 else []
     changes += _isolation(settings.name, wanted=isolate_commands)
+    changes += _feed(settings.name, _whole_seconds("feed", feed), flags)
     if not changes:
         raise InvalidRequest(f"keyspace {settings.name}: specify at least one setting to change")
     return changes
@@ -83,6 +93,15 @@ def _isolation(name: str, *, wanted: bool | None) -> list[pb.Change]:
     if not isinstance(wanted, bool):
         raise TypeError(f"isolate_commands must be True or False, got {type(wanted).__name__}")
     return [pb.Change(set_isolation=pb.KeyspaceIsolation(name=name, isolate_commands=wanted))]
+
+
+def _feed(name: str, feed_s: int | None, flags: str | None) -> list[pb.Change]:
+    if feed_s is None and flags is None:
+        return []
+    if flags is not None and not isinstance(flags, str):
+        raise TypeError(f"notify_keyspace_events must be a str, got {type(flags).__name__}")
+    settings = pb.KeyspaceFeed(name=name, feed_s=feed_s, notify_keyspace_events=flags)
+    return [pb.Change(set_feed=settings)]
 
 
 def _replicas(name: str, count: int | None) -> int | None:
@@ -104,10 +123,15 @@ def _word(name: str, word: str | None) -> str | None:
 
 
 def _ttl_ms(ttl: float | timedelta | None) -> int | None:
-    if ttl is None:
+    seconds = _whole_seconds("ttl", ttl)
+    return None if seconds is None else 1000 * seconds
+
+
+def _whole_seconds(name: str, duration: float | timedelta | None) -> int | None:
+    if duration is None:
         return None
-    ttl = ttl_seconds(ttl)
-    if not (0 <= ttl <= TTL_S and ttl == int(ttl)):
-        text = f"a keyspace's ttl must be whole seconds, or 0 for none, got {ttl:g}"
+    seconds = ttl_seconds(duration, name)
+    if not (0 <= seconds <= TTL_S and seconds == int(seconds)):
+        text = f"a keyspace's {name} must be whole seconds, or 0 for none, got {seconds:g}"
         raise InvalidRequest(text)
-    return 1000 * int(ttl)
+    return int(seconds)

@@ -53,7 +53,7 @@ absolute expiry time.
 """
 
 
-def ttl_seconds(ttl: float | timedelta) -> float:
+def ttl_seconds(ttl: float | timedelta, name: str = "ttl") -> float:
     """Convert a TTL given as a number or a timedelta to seconds. The caller checks the range.
 
     Raises:
@@ -62,5 +62,7 @@ def ttl_seconds(ttl: float | timedelta) -> float:
     if isinstance(ttl, timedelta):
         return ttl.total_seconds()
     if isinstance(ttl, bool) or not isinstance(ttl, int | float):
-        raise TypeError(f"ttl must be a number of seconds or a timedelta, got {type(ttl).__name__}")
+        raise TypeError(
+            f"{name} must be a number of seconds or a timedelta, got {type(ttl).__name__}"
+        )
     return ttl

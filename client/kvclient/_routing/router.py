@@ -69,6 +69,8 @@ class KeyspaceSettings:
         durability: `fsync` if replicas sync a write to disk before they acknowledge it, or
             `periodic` if they sync it shortly afterwards.
         isolate_commands: Whether concurrent Redis commands on the same keys are isolated.
+        feed_s: The retention of the change feed in seconds; 0 for no feed.
+        notify_keyspace_events: The flags that select Redis's keyspace notifications.
     """
 
     name: str
@@ -80,6 +82,8 @@ class KeyspaceSettings:
     ttl_ms: int = 0
     durability: str = "fsync"
     isolate_commands: bool = True
+    feed_s: int = 0
+    notify_keyspace_events: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,7 +53,8 @@ retry that timed out would only make the outcome uncertain.
 """
 _ID_BYTES = 16
 
-_OF_KEYSPACES = {"alter_keyspace", "drop_keyspace", "set_isolation"}
+_V0_4_SETTINGS = {"set_isolation": "isolate_commands", "set_feed": "feed or notify_keyspace_events"}
+_OF_KEYSPACES = {"alter_keyspace", "drop_keyspace", *_V0_4_SETTINGS}
 _UNKNOWN_CHANGE = (
     "this node knows of no such change",
     "this node does not support the topology change",
@@ -216,9 +217,10 @@ class _ChangeAttempts:
         about = {change.WhichOneof("what") for change in self._request.changes}
         if code is Code.NOT_FOUND and about & _OF_KEYSPACES:
             return UnknownKeyspace(details)
-        if "set_isolation" in about and details.startswith(_UNKNOWN_CHANGE):
+        newer = [setting for kind, setting in _V0_4_SETTINGS.items() if kind in about]
+        if newer and details.startswith(_UNKNOWN_CHANGE):
             return Unavailable(
-                "nothing was changed: isolate_commands needs version 0.4.0 or later on every "
+                f"nothing was changed: {newer[0]} needs version 0.4.0 or later on every "
                 "node: upgrade all nodes"
             )
         return _FINAL[code](details)

@@ -45,6 +45,8 @@ def _settings(keyspace: pb.Keyspace) -> KeyspaceSettings:
         ttl_ms=keyspace.ttl_ms,
         durability=keyspace.durability,
         isolate_commands=not keyspace.skip_isolation,
+        feed_s=keyspace.feed_s,
+        notify_keyspace_events=keyspace.notify_keyspace_events,
     )
 
 

@@ -230,6 +230,8 @@ class BackupWriter:
             ttl_ms=settings.ttl_ms,
             durability=settings.durability,
             isolate_commands=settings.isolate_commands,
+            feed_s=settings.feed_s,
+            notify_keyspace_events=settings.notify_keyspace_events,
             keys=keys,
             segments=tuple(segments),
         )

@@ -35,8 +35,9 @@ from kvnode.storage.durable import make_folder, remove_file, sync_folder, sync_o
 FORMAT = 1
 TYPED_FORMAT = 2
 """The format of a snapshot that holds typed keys. Version 0.2.0 refuses it."""
-UNISOLATED_FORMAT = 3
-"""The format of a snapshot with `isolate_commands = false`. Versions before 0.4.0 refuse it."""
+V0_4_FORMAT = 3
+"""The format of a snapshot that uses one of the following settings. Earlier versions refuse it."""
+_V0_4_DEFAULTS = {"isolate_commands": True, "feed_s": 0, "notify_keyspace_events": ""}
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
 """The maximum size in bytes to which a data file is decompressed. No valid one is larger."""
@@ -67,6 +68,8 @@ class SavedKeyspace:
     ttl_ms: int
     durability: str
     isolate_commands: bool = True
+    feed_s: int = 0
+    notify_keyspace_events: str = ""
     keys: int = 0
     """The number of keys. Backups from older versions also count tombstones."""
     segments: tuple[str, ...] = ()
@@ -214,10 +217,11 @@ class BackupFolder:
         form = TYPED_FORMAT if has_typed_keys else FORMAT
         fields = asdict(snapshot)
         for space in fields["keyspaces"]:
-            if space["isolate_commands"]:
-                del space["isolate_commands"]  # Earlier versions reject unknown fields.
-            else:
-                form = UNISOLATED_FORMAT
+            for setting, default in _V0_4_DEFAULTS.items():
+                if space[setting] == default:
+                    del space[setting]  # Earlier versions reject unknown fields.
+                else:
+                    form = V0_4_FORMAT
         _write_document(self._snapshot_file(snapshot.name), fields, form)
 
     def names(self) -> list[str]:
@@ -295,7 +299,7 @@ def _read_document(place: Path) -> dict[str, Any]:
     if _sum(text) != checksum:
         raise DamagedBackup(f"{place} is damaged")
     found: dict[str, Any] = json.loads(text)
-    if found.pop("format") not in (FORMAT, TYPED_FORMAT, UNISOLATED_FORMAT):
+    if found.pop("format") not in (FORMAT, TYPED_FORMAT, V0_4_FORMAT):
         raise CommandError(f"{place} was written by a newer version of kvnode")
     return found
 

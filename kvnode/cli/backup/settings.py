@@ -70,6 +70,8 @@ async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str)
             ttl=space.ttl_ms / 1_000 or None,
             durability=space.durability,
             isolate_commands=space.isolate_commands,
+            feed=space.feed_s,
+            notify_keyspace_events=space.notify_keyspace_events,
         )
     except kvclient.InvalidRequest:
         # Ignore the error if the keyspace now exists: a request from a restore that was just killed
@@ -91,6 +93,8 @@ def _differences(
         "ttl": (now.ttl_ms // 1_000, space.ttl_ms // 1_000),
         "durability": (now.durability, space.durability),
         "isolate_commands": (now.isolate_commands, space.isolate_commands),
+        "feed": (now.feed_s, space.feed_s),
+        "notify_keyspace_events": (now.notify_keyspace_events, space.notify_keyspace_events),
     }
     return {key: (old, new) for key, (old, new) in pairs.items() if old != new}
 
@@ -100,4 +104,6 @@ def _text(setting: str, value: object) -> str:
 
 
 def _value(setting: str, value: object) -> str:
+    if setting == "notify_keyspace_events":
+        return str(value) or "none"
     return "none" if setting == "ttl" and not value else str(value).lower()

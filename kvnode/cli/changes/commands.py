@@ -135,7 +135,7 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
         help=f"which concurrent version wins: {', '.join(RESOLVE)}",
     )  # fmt: skip
     parser.add_argument(
-        "--ttl", type=_ttl, metavar="SECONDS",
+        "--ttl", type=_whole_seconds, metavar="SECONDS",
         help="the default TTL, for values written without one; 0 means no expiry",
     )  # fmt: skip
     parser.add_argument(
@@ -150,6 +150,14 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
     either.add_argument(
         "--no-isolate-commands", action="store_false", dest="isolate_commands", default=None,
         help="let concurrent Redis commands interleave, which is faster",
+    )  # fmt: skip
+    parser.add_argument(
+        "--feed", type=_whole_seconds, metavar="SECONDS",
+        help="how long the change feed retains changes; 0 turns the feed off",
+    )  # fmt: skip
+    parser.add_argument(
+        "--notify-keyspace-events", metavar="FLAGS",
+        help="the flags of Redis's keyspace notifications, such as KEA; '' turns them off",
     )  # fmt: skip
 
 
@@ -166,8 +174,8 @@ def _one_of(words: tuple[str, ...]) -> Callable[[str], str]:
     return read
 
 
-def _ttl(text: str) -> int:
-    """Parse a TTL in whole seconds, as in cluster.toml. 0 means no expiry."""
+def _whole_seconds(text: str) -> int:
+    """Parse a duration in whole seconds, as in cluster.toml. 0 means none."""
     if not text.strip().isascii() or not text.strip().isdigit():
         raise argparse.ArgumentTypeError(
             f"expected whole seconds, such as 3600 for an hour, or 0 for none, got {text!r}"

@@ -29,7 +29,16 @@ longer.
 """
 _POLL_S = 0.25
 _NUMBERS = ("n", "r", "w")
-_SETTINGS = (*_NUMBERS, "sloppy", "resolve", "ttl", "durability", "isolate_commands")
+_SETTINGS = (
+    *_NUMBERS,
+    "sloppy",
+    "resolve",
+    "ttl",
+    "durability",
+    "isolate_commands",
+    "feed",
+    "notify_keyspace_events",
+)
 
 
 def show(arguments: Arguments) -> int:
@@ -43,7 +52,10 @@ def show(arguments: Arguments) -> int:
         return 0
     rows = [[one.name, *_cells(one)] for one in known.keyspaces.values()]
     terminal.table(
-        ("keyspace", *_SETTINGS), rows, right="n,r,w,ttl", spare="isolate_commands,durability,ttl"
+        ("keyspace", *_SETTINGS),
+        rows,
+        right="n,r,w,ttl,feed",
+        spare="notify_keyspace_events,isolate_commands,feed,durability,ttl",
     )
     return 0
 
@@ -189,6 +201,8 @@ def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:
                 ttl_s,
                 one.durability,
                 one.isolate_commands,
+                one.feed_s or None,
+                one.notify_keyspace_events or None,
             ),
             strict=True,
         )

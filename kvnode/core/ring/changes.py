@@ -15,6 +15,7 @@ from kvnode.core.constants import CHANGES_KNOWN, DROPPED_MAX, KEYSPACE_NAME_BYTE
 from kvnode.core.ring.errors import InvalidChange as InvalidChange
 from kvnode.core.ring.errors import UnknownName as UnknownName
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces, with_vacancies_last
+from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, announces_expiries
 from kvnode.core.ring.keyspaces.replication_change import altered, cancelled
 from kvnode.core.ring.membership import AddNode as AddNode
 from kvnode.core.ring.membership import MemberChange, MembershipEditor
@@ -212,6 +213,13 @@ def _altered(
     numbers = {name: settings[name] for name in ReplicationSettings._fields if name in settings}
     others = {name: value for name, value in settings.items() if name not in numbers}
     now = Keyspace(**{**_fields(keyspace), **others})
+    if not now.feed_s and announces_expiries(now.notify_keyspace_events):
+        if "feed_s" in settings:
+            raise InvalidChange(
+                f"keyspace {now.name} needs its feed for Redis's `expired` notifications: "
+                "remove the flags x and A from notify_keyspace_events first"
+            )
+        now = replace(now, feed_s=EXPIRIES_FEED_S)
     if bool(now.feed_s) != bool(keyspace.feed_s):
         now = replace(now, feed_since=epoch if now.feed_s else 0)
     target = (

@@ -195,6 +195,13 @@ class Keyspace:
         assert (self.other is None) is (self.stage is None), self
 
 
+KEYSPACE_SETTINGS: Final = (
+    "n", "r", "w", "sloppy", "resolve", "ttl_s", "durability", "isolate_commands", "feed_s",
+    "notify_keyspace_events",
+)  # fmt: skip
+"""The fields of `Keyspace` that an operator sets."""
+
+
 class DroppedKeyspace(NamedTuple):
     """A keyspace that has been dropped."""
 

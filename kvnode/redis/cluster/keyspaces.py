@@ -26,6 +26,7 @@ from kvnode.core.ring.changes import (
     CreateKeyspace,
     FlushKeyspaces,
 )
+from kvnode.core.ring.types import KEYSPACE_SETTINGS
 from kvnode.redis.protocol.arguments import integer
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.runtime.clock import now_us
@@ -38,7 +39,6 @@ _SPREADING_S = 10.0
 _CATCH_UP_S = 0.5
 """The seconds for which this node waits for news that its peers may already have."""
 _POLL_S, _POLL_S_MAX = 0.001, 0.05
-_INHERITED = ("n", "r", "w", "sloppy", "resolve", "ttl_s", "durability", "isolate_commands")
 _ERROR_CODES = {ProposalResult.UNAVAILABLE: "NOREPLICAS", ProposalResult.UNCERTAIN: "UNCERTAIN"}
 DATABASES: Final = (DEFAULT_KEYSPACE, *(f"db{number}" for number in range(1, 16)))
 """The keyspace of each database number."""
@@ -100,7 +100,9 @@ class KeyspaceChanges:
             if self._has(name):
                 return False
             default = self._node.topology.keyspace(DEFAULT_KEYSPACE)
-            change = CreateKeyspace(name, {each: getattr(default, each) for each in _INHERITED})
+            change = CreateKeyspace(
+                name, {each: getattr(default, each) for each in KEYSPACE_SETTINGS}
+            )
             outcome = await self._propose(os.urandom(16), change, ends_at)
         if not self._has(name):
             raise _error(f"cannot create keyspace {name}", outcome)

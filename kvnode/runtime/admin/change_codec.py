@@ -19,6 +19,7 @@ from kvnode.core.ring.changes import (
     DropKeyspace,
     RemoveUser,
 )
+from kvnode.core.ring.keyspaces.notification_flags import normalized_flags
 from kvnode.core.ring.membership import (
     AddNode,
     Recover,
@@ -29,6 +30,7 @@ from kvnode.core.ring.membership import (
     TransferAction,
 )
 from kvnode.core.ring.topology import Durability, Resolve
+from kvnode.runtime.settings.keys import TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
 
@@ -72,6 +74,8 @@ def _decoded(changes: Sequence[kv_pb2.Change], value_bytes: int) -> Iterator[Cha
             case "set_isolation":
                 settings = {"isolate_commands": change.set_isolation.isolate_commands}
                 yield AlterKeyspace(change.set_isolation.name, settings)
+            case "set_feed":
+                yield AlterKeyspace(change.set_feed.name, _feed_settings(change.set_feed))
             case "drop_keyspace":
                 yield DropKeyspace(change.drop_keyspace)
             case "create_user":
@@ -146,6 +150,18 @@ def _settings(message: kv_pb2.KeyspaceSettings) -> dict[str, Any]:
         if message.ttl_ms % 1_000:
             raise ValueError("a keyspace's TTL must be in whole seconds")
         found["ttl_s"] = message.ttl_ms // 1_000 or None
+    return found
+
+
+def _feed_settings(message: kv_pb2.KeyspaceFeed) -> dict[str, Any]:
+    """Return the settings that the message sets, or raise ValueError if one is invalid."""
+    found: dict[str, Any] = {}
+    if message.feed_s > TTL_S_MAX:
+        raise ValueError(f"feed must be at most {TTL_S_MAX:,} seconds, not {message.feed_s:,}")
+    if message.HasField("feed_s"):
+        found["feed_s"] = message.feed_s
+    if message.HasField("notify_keyspace_events"):
+        found["notify_keyspace_events"] = normalized_flags(message.notify_keyspace_events)
     return found
 
 

@@ -85,6 +85,8 @@ def require_right(changes: Sequence[kv_pb2.Change]) -> None:
                 require(Role.ADMIN, change.alter_keyspace.name)
             case "set_isolation":
                 require(Role.ADMIN, change.set_isolation.name)
+            case "set_feed":
+                require(Role.ADMIN, change.set_feed.name)
             case "drop_keyspace":
                 require(Role.ADMIN, change.drop_keyspace)
             case _:

@@ -21,6 +21,11 @@ from textwrap import wrap
 from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import NODES_MAX, RECORD_BYTES_MAX
+from kvnode.core.ring.keyspaces.notification_flags import (
+    EXPIRIES_FEED_S,
+    announces_expiries,
+    normalized_flags,
+)
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
@@ -324,7 +329,8 @@ def _keyspace(source: Source, name: str, table: Mapping[str, Any], nodes: int) -
         found[key] = table.get(key, n // 2 + 1)
         if found[key] > n:
             raise source.error(f"{label}: {key} is {found[key]}, more than its n, {n}", path, key)
-    found["feed_s"] = found.pop("feed")
+    flags = found["notify_keyspace_events"] = normalized_flags(found["notify_keyspace_events"])
+    found["feed_s"] = found.pop("feed") or (EXPIRIES_FEED_S if announces_expiries(flags) else 0)
     found["ttl_s"] = found.pop("ttl")
     found["resolve"] = Resolve(found["resolve"])
     found["durability"] = Durability(found["durability"])
@@ -388,6 +394,7 @@ def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:
     values = dataclasses.asdict(keyspace) | {"ttl": keyspace.ttl_s}
     # The defaults of these settings are omitted, because releases before 0.4.0 reject their keys.
     values["feed"] = keyspace.feed_s or None
+    values["notify_keyspace_events"] = keyspace.notify_keyspace_events or None
     if keyspace.isolate_commands:
         values["isolate_commands"] = None
     return {setting.key: values[setting.key] for setting in KEYSPACE}

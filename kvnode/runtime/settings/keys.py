@@ -10,6 +10,7 @@ import dataclasses
 from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
+from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, FLAGS
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
@@ -144,6 +145,16 @@ KEYSPACE: Final = (
         unit="seconds",
         doc="How long the change feed retains changes. 0 turns the feed off. With a feed, every "
         "node must run 0.4.0 or later.",
+    ),
+    Setting(
+        key="notify_keyspace_events",
+        kind=toml.Kind(
+            f'any of the characters "{FLAGS}"',
+            lambda value: isinstance(value, str) and set(value).issubset(FLAGS),
+        ),
+        default="",
+        doc="The flags that select Redis's keyspace notifications. If they include expiries, a "
+        f"`feed` of 0 becomes {EXPIRIES_FEED_S}. With flags, every node must run 0.4.0 or later.",
     ),
 )
 

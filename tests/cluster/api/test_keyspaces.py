@@ -218,6 +218,7 @@ def test_keyspace_commands_apply_changes_and_update_cluster_toml(
     assert shown["keyspaces"][1] == {
         "name": "carts", "n": 3, "r": 2, "w": 2, "sloppy": False, "resolve": "siblings",
         "ttl": 3600, "durability": "fsync", "isolate_commands": True,
+        "feed": None, "notify_keyspace_events": None,
     }  # fmt: skip
     file = nodes.local.directory / "cluster.toml"
     assert "# for a test" in file.read_text()

@@ -139,6 +139,7 @@ class Plan:
                 "stage",
                 "since",
                 "flushed",
+                "feed_since",
             ):  # run-time state is not part of a plan
                 del keyspace[name]
         operations = [_compact(item, Operation) for item in data.pop("operations")]

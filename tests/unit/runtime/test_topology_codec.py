@@ -37,6 +37,9 @@ EVERYTHING = [
         ttl_s=60,
         durability=Durability.PERIODIC,
         isolate_commands=False,
+        feed_s=60,
+        feed_since=7,
+        notify_keyspace_events="AKE",
     ),
 ]
 

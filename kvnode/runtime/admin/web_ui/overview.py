@@ -251,6 +251,7 @@ def _keyspaces(cluster: ClusterSnapshot) -> list[Json]:
             "durability": each.durability.value,
             "isolate_commands": each.isolate_commands,
             "ttl_s": each.ttl_s,
+            "feed_s": each.feed_s,
             "partitions": partitions[each.n, each.r],
         }
         for each in cluster.topology.keyspaces

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvnode.core.ring.topology import Topology
-
-_KEYSPACE_SETTINGS = ("n", "r", "w", "sloppy", "resolve", "ttl_s", "durability", "isolate_commands")
+from kvnode.core.ring.types import KEYSPACE_SETTINGS
 
 
 def describe_changes(old: Topology, new: Topology) -> Iterator[str]:
@@ -45,7 +44,7 @@ def _keyspaces(old: Topology, new: Topology) -> Iterator[str]:
         if before is None or before.generation != keyspace.generation:
             action = "flushed" if before is not None and keyspace.flushed else "created"
             yield f"Keyspace {keyspace.name} was {action}"
-        if before is not None and (changes := _changed(before, keyspace, _KEYSPACE_SETTINGS)):
+        if before is not None and (changes := _changed(before, keyspace, KEYSPACE_SETTINGS)):
             yield f"Keyspace {keyspace.name} changed: {changes}"
     for name in remaining:
         yield f"Keyspace {name} was dropped"

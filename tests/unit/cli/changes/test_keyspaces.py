@@ -194,16 +194,19 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
         "ttl",
         "durability",
         "isolate_commands",
+        "feed",
+        "notify_keyspace_events",
     ]
     assert rows == [
-        ["default", "1", "1", "1", "true", "majority", "-", "fsync", "true"],
-        ["carts", "1", "1", "1", "false", "majority", "60", "fsync", "true"],
+        ["default", "1", "1", "1", "true", "majority", "-", "fsync", "true", "-", "-"],
+        ["carts", "1", "1", "1", "false", "majority", "60", "fsync", "true", "-", "-"],
     ]
     shown = json.loads(run("keyspace", "list", "--json", *where)[1])
     assert (shown["cluster"], shown["epoch"]) == ("far", 2)
     assert shown["keyspaces"][1] == {
         "name": "carts", "n": 1, "r": 1, "w": 1, "sloppy": False, "resolve": "majority",
         "ttl": 60, "durability": "fsync", "isolate_commands": True,
+        "feed": None, "notify_keyspace_events": None,
     }  # fmt: skip
 
 

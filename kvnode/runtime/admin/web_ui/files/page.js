@@ -216,6 +216,7 @@ function renderKeyspaces(keyspaces) {
       keyspace.durability,
       keyspace.isolate_commands ? "on" : "off",
       ttl(keyspace.ttl_s),
+      ttl(keyspace.feed_s),
     ],
     decorate(row, keyspace) {
       row.cells[1].dataset.tone = statusOf(keyspace)[1];
