@@ -35,6 +35,7 @@ from kvclient._api.keyspace import Keyspace, SessionClient, TypedKeyspace
 from kvclient._api.lease import Lease
 from kvclient._base.ttl import ExpiresAt
 from kvclient._calls.async_scan_iterators import AsyncListing
+from kvclient._calls.feed_results import Change, ChangePage
 from kvclient._calls.scan_iterators import Listing
 from kvclient._routing.router import KeyspaceSettings, Member, Topology
 from kvclient._sessions.session import Session
@@ -42,6 +43,7 @@ from kvclient.bounds import Bounds
 from kvclient.errors import (
     ConditionFailed,
     CorruptData,
+    CursorExpired,
     DecodeError,
     InvalidRequest,
     KVError,
@@ -93,6 +95,8 @@ __all__ = [
     "AsyncTypedCollection",
     "AsyncTypedKeyspace",
     "Bounds",
+    "Change",
+    "ChangePage",
     "Claimed",
     "Client",
     "Collection",
@@ -101,6 +105,7 @@ __all__ = [
     "Conflict",
     "Convergence",
     "CorruptData",
+    "CursorExpired",
     "DecodeError",
     "Difference",
     "ExpiresAt",

@@ -77,6 +77,12 @@ class Unavailable(KVError):
     default_retry_safe = True
 
 
+class CursorExpired(KVError):
+    """Changes after a cursor of the change feed may be gone. Start again with a snapshot."""
+
+    default_outcome = "not applied"
+
+
 class StalePlan(KVError):
     """The topology has changed since the plan was made. Request a new plan."""
 

@@ -36,7 +36,7 @@ GROUPS: dict[str, tuple[str, ...]] = {
     "Run a cluster": ("up", "down", "start", "kill", "serve", "config"),
     "Read and write": (
         "get", "put", "delete", "incr", "next", "touch", "ttl", "keys", "count", "collections",
-        "range",
+        "range", "watch",
     ),
     "Import, export and back up": (
         "import", "export", "load", "save", "verify", "backup", "restore",

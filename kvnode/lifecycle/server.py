@@ -15,6 +15,7 @@ from pathlib import Path
 import grpc
 
 from kvnode.browser.service import KeyBrowser
+from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Failure,
@@ -286,6 +287,10 @@ class Server:
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         """Send results to a client."""
         self._clients.answer(session, results)
+
+    def to_consumer(self, session: SessionId, page: ChangesResult | Failure) -> None:
+        """Send a page of the change feed to a client."""
+        self._clients.feeds.answer(page)
 
     def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
         """Send a scan page to a client."""

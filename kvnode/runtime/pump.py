@@ -29,6 +29,7 @@ from typing import Protocol, TypeVar
 from kvnode.core.backlog import Backlog
 from kvnode.core.batch import Family
 from kvnode.core.constants import COLD_KEYS_MAX, INBOX_EVENTS_MAX, SCAN_BYTES
+from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.jobs.failures import JobFailed, JobName
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -87,6 +88,9 @@ class MessageSender(Protocol):
 
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         """Send results to a client. They are dropped if it has disconnected."""
+
+    def to_consumer(self, session: SessionId, page: ChangesResult | Failure) -> None:
+        """Send a page of the change feed to a client."""
 
     def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
         """Send a scan page to a client. It is dropped if the client has disconnected."""
@@ -432,6 +436,8 @@ class Pump:
             self._sender.to_client(session, results)
         for session, page in out.pages:
             self._sender.to_lister(session, page)
+        for session, changes in out.changes:
+            self._sender.to_consumer(session, changes)
         if out.peers:
             self._deliver(out.peers)
         if not out.is_holding:

@@ -60,6 +60,27 @@ LIST_COLLECTIONS: ListWhat.ValueType  # 4
 """The names of the keyspace's non-empty collections, in no particular order."""
 Global___ListWhat: _TypeAlias = ListWhat  # noqa: Y015
 
+class _KeyChangeKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _KeyChangeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_KeyChangeKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    KEY_CHANGE_UNSPECIFIED: _KeyChangeKind.ValueType  # 0
+    KEY_PUT: _KeyChangeKind.ValueType  # 1
+    KEY_DELETED: _KeyChangeKind.ValueType  # 2
+    KEY_CHANGED: _KeyChangeKind.ValueType  # 3
+    """A typed key or one of its members has changed. Read the key, which may be empty by then."""
+
+class KeyChangeKind(_KeyChangeKind, metaclass=_KeyChangeKindEnumTypeWrapper): ...
+
+KEY_CHANGE_UNSPECIFIED: KeyChangeKind.ValueType  # 0
+KEY_PUT: KeyChangeKind.ValueType  # 1
+KEY_DELETED: KeyChangeKind.ValueType  # 2
+KEY_CHANGED: KeyChangeKind.ValueType  # 3
+"""A typed key or one of its members has changed. Read the key, which may be empty by then."""
+Global___KeyChangeKind: _TypeAlias = KeyChangeKind  # noqa: Y015
+
 class _ConditionalAction:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -268,6 +289,8 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     STALE_EPOCH: _ErrorCode.ValueType  # 11
     """Used between nodes: the sender's topology is out of date."""
     INTERNAL: _ErrorCode.ValueType  # 12
+    CURSOR_EXPIRED: _ErrorCode.ValueType  # 13
+    """Changes after a cursor of the change feed may be gone. The gRPC status is OUT_OF_RANGE."""
 
 class ErrorCode(_ErrorCode, metaclass=_ErrorCodeEnumTypeWrapper):
     """---- failures -------------------------------------------------------------------------------"""
@@ -288,6 +311,8 @@ PERMISSION_DENIED: ErrorCode.ValueType  # 10
 STALE_EPOCH: ErrorCode.ValueType  # 11
 """Used between nodes: the sender's topology is out of date."""
 INTERNAL: ErrorCode.ValueType  # 12
+CURSOR_EXPIRED: ErrorCode.ValueType  # 13
+"""Changes after a cursor of the change feed may be gone. The gRPC status is OUT_OF_RANGE."""
 Global___ErrorCode: _TypeAlias = ErrorCode  # noqa: Y015
 
 class _Outcome:
@@ -752,6 +777,177 @@ class ListEntry(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListEntry: _TypeAlias = ListEntry  # noqa: Y015
+
+@_typing.final
+class ChangesRequest(_message.Message):
+    """Reads the latest state of the keys that have changed after a cursor. Each state is returned at least once. Any node
+    can continue from a cursor, and a call that has failed can be repeated.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    """The keyspace. Empty means "default"."""
+    cursor: _builtins.bytes
+    """The cursor of an earlier page with the same keyspace, prefix and shard. Without one, the response has no changes,
+    and its cursor starts now.
+    """
+    prefix: _builtins.bytes
+    """Return only the keys and collections whose names have this prefix."""
+    snapshot: _builtins.bool
+    """A new cursor starts with all existing keys. This has no effect with a `cursor`."""
+    shard: _builtins.int
+    """Return only the partitions p with p % shards == shard."""
+    shards: _builtins.int
+    """0 means 1."""
+    limit: _builtins.int
+    """The maximum number of changes, up to 1,000. 0 means 1,000."""
+    wait_ms: _builtins.int
+    """How long to wait for a change if there is none: up to a minute, and up to 90% of the time until a gRPC deadline."""
+    epoch: _builtins.int
+    """Optional: a node whose topology is older than this responds with UNAVAILABLE."""
+    id: _builtins.int
+    """ChangePages only: echoed in the response. Unique among the stream's unanswered requests."""
+    timeout_ms: _builtins.int
+    """ChangePages only: the timeout of this request, in addition to `wait_ms`."""
+    cluster_id: _builtins.bytes
+    """ChangePages only: as in ListRequest."""
+    cancel: _builtins.bool
+    """ChangePages only: end the request with this `id`, which may then get no response."""
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        cursor: _builtins.bytes = ...,
+        prefix: _builtins.bytes = ...,
+        snapshot: _builtins.bool = ...,
+        shard: _builtins.int = ...,
+        shards: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        id: _builtins.int = ...,
+        timeout_ms: _builtins.int = ...,
+        cluster_id: _builtins.bytes = ...,
+        cancel: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "cursor", b"cursor", "epoch", b"epoch", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "shard", b"shard", "shards", b"shards", "snapshot", b"snapshot", "timeout_ms", b"timeout_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangesRequest: _TypeAlias = ChangesRequest  # noqa: Y015
+
+@_typing.final
+class ChangesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    IN_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    cursor: _builtins.bytes
+    """The position after this page. It is opaque."""
+    caught_up: _builtins.bool
+    """Every write that was acknowledged before the call has now been delivered."""
+    in_snapshot: _builtins.bool
+    """The page belongs to the snapshot with which the cursor began."""
+    id: _builtins.int
+    """ChangePages only: the id of the request."""
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyChange]: ...
+    @_builtins.property
+    def failure(self) -> Global___Failure:
+        """ChangePages only: set instead of a page if the request failed."""
+
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___KeyChange] | None = ...,
+        cursor: _builtins.bytes = ...,
+        caught_up: _builtins.bool = ...,
+        in_snapshot: _builtins.bool = ...,
+        id: _builtins.int = ...,
+        failure: Global___Failure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "changes", b"changes", "cursor", b"cursor", "failure", b"failure", "id", b"id", "in_snapshot", b"in_snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangesResponse: _TypeAlias = ChangesResponse  # noqa: Y015
+
+@_typing.final
+class KeyChange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    COLLECTION_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    SIBLINGS_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    kind: Global___KeyChangeKind.ValueType
+    key: _builtins.bytes
+    collection: _builtins.bytes
+    """The key's collection. Empty for a plain key."""
+    value: _builtins.bytes
+    """With KEY_PUT: the value that Get would return."""
+    context: _builtins.bytes
+    """Pass it to a put to replace exactly this state, with all its `siblings`."""
+    timestamp: _builtins.int
+    expires_ms: _builtins.int
+    """With KEY_PUT: milliseconds since 1970. 0 means no expiry."""
+    expired: _builtins.bool
+    """With KEY_DELETED: the key's TTL has passed."""
+    type: _builtins.str
+    """With KEY_CHANGED: as in ListEntry."""
+    @_builtins.property
+    def siblings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """With KEY_PUT: all values, newest first, if the client has to merge several."""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___KeyChangeKind.ValueType = ...,
+        key: _builtins.bytes = ...,
+        collection: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        context: _builtins.bytes = ...,
+        timestamp: _builtins.int = ...,
+        expires_ms: _builtins.int = ...,
+        siblings: _abc.Iterable[_builtins.bytes] | None = ...,
+        expired: _builtins.bool = ...,
+        type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "context", b"context", "expired", b"expired", "expires_ms", b"expires_ms", "key", b"key", "kind", b"kind", "siblings", b"siblings", "timestamp", b"timestamp", "type", b"type", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyChange: _TypeAlias = KeyChange  # noqa: Y015
 
 @_typing.final
 class RestoreRequest(_message.Message):

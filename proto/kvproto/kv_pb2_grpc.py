@@ -75,6 +75,16 @@ class KVStub:
                 request_serializer=kvproto_dot_kv__pb2.ListRequest.SerializeToString,
                 response_deserializer=kvproto_dot_kv__pb2.ListResponse.FromString,
                 _registered_method=True)
+        self.Changes = channel.unary_unary(
+                '/kvnode.v1.KV/Changes',
+                request_serializer=kvproto_dot_kv__pb2.ChangesRequest.SerializeToString,
+                response_deserializer=kvproto_dot_kv__pb2.ChangesResponse.FromString,
+                _registered_method=True)
+        self.ChangePages = channel.stream_stream(
+                '/kvnode.v1.KV/ChangePages',
+                request_serializer=kvproto_dot_kv__pb2.ChangesRequest.SerializeToString,
+                response_deserializer=kvproto_dot_kv__pb2.ChangesResponse.FromString,
+                _registered_method=True)
         self.Restore = channel.unary_unary(
                 '/kvnode.v1.KV/Restore',
                 request_serializer=kvproto_dot_kv__pb2.RestoreRequest.SerializeToString,
@@ -146,6 +156,20 @@ class KVServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Changes(self, request, context):
+        """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangePages(self, request_iterator, context):
+        """The same as Changes, for many pages on one long-lived stream. Each request gets one response.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Restore(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -208,6 +232,16 @@ def add_KVServicer_to_server(servicer, server):
                     servicer.Lists,
                     request_deserializer=kvproto_dot_kv__pb2.ListRequest.FromString,
                     response_serializer=kvproto_dot_kv__pb2.ListResponse.SerializeToString,
+            ),
+            'Changes': grpc.unary_unary_rpc_method_handler(
+                    servicer.Changes,
+                    request_deserializer=kvproto_dot_kv__pb2.ChangesRequest.FromString,
+                    response_serializer=kvproto_dot_kv__pb2.ChangesResponse.SerializeToString,
+            ),
+            'ChangePages': grpc.stream_stream_rpc_method_handler(
+                    servicer.ChangePages,
+                    request_deserializer=kvproto_dot_kv__pb2.ChangesRequest.FromString,
+                    response_serializer=kvproto_dot_kv__pb2.ChangesResponse.SerializeToString,
             ),
             'Restore': grpc.unary_unary_rpc_method_handler(
                     servicer.Restore,
@@ -442,6 +476,60 @@ class KV:
             '/kvnode.v1.KV/Lists',
             kvproto_dot_kv__pb2.ListRequest.SerializeToString,
             kvproto_dot_kv__pb2.ListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Changes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvnode.v1.KV/Changes',
+            kvproto_dot_kv__pb2.ChangesRequest.SerializeToString,
+            kvproto_dot_kv__pb2.ChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangePages(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/kvnode.v1.KV/ChangePages',
+            kvproto_dot_kv__pb2.ChangesRequest.SerializeToString,
+            kvproto_dot_kv__pb2.ChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

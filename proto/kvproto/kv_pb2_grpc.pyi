@@ -55,6 +55,10 @@ class KVStub:
     List: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]
     Lists: _grpc.StreamStreamMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]
     """The same as List, for many pages on one long-lived stream."""
+    Changes: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]
+    """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED."""
+    ChangePages: _grpc.StreamStreamMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]
+    """The same as Changes, for many pages on one long-lived stream. Each request gets one response."""
     Restore: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RestoreRequest, _kv_pb2.RestoreResponse]
     Pipeline: _grpc.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]
     Commands: _grpc.StreamStreamMultiCallable[_kv_pb2.CommandsRequest, _kv_pb2.CommandsResponse]
@@ -77,6 +81,10 @@ class KVAsyncStub(KVStub):
     List: _aio.UnaryUnaryMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]  # type: ignore[assignment]
     Lists: _aio.StreamStreamMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]  # type: ignore[assignment]
     """The same as List, for many pages on one long-lived stream."""
+    Changes: _aio.UnaryUnaryMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]  # type: ignore[assignment]
+    """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED."""
+    ChangePages: _aio.StreamStreamMultiCallable[_kv_pb2.ChangesRequest, _kv_pb2.ChangesResponse]  # type: ignore[assignment]
+    """The same as Changes, for many pages on one long-lived stream. Each request gets one response."""
     Restore: _aio.UnaryUnaryMultiCallable[_kv_pb2.RestoreRequest, _kv_pb2.RestoreResponse]  # type: ignore[assignment]
     Pipeline: _aio.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]  # type: ignore[assignment]
     Commands: _aio.StreamStreamMultiCallable[_kv_pb2.CommandsRequest, _kv_pb2.CommandsResponse]  # type: ignore[assignment]
@@ -144,6 +152,22 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_kv_pb2.ListResponse], _abc.AsyncIterator[_kv_pb2.ListResponse]]:
         """The same as List, for many pages on one long-lived stream."""
+
+    @_abc_1.abstractmethod
+    def Changes(
+        self,
+        request: _kv_pb2.ChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.ChangesResponse, _abc.Awaitable[_kv_pb2.ChangesResponse]]:
+        """Reads one page of a keyspace's change feed. Nodes up to 0.3.0 respond with UNIMPLEMENTED."""
+
+    @_abc_1.abstractmethod
+    def ChangePages(
+        self,
+        request_iterator: _MaybeAsyncIterator[_kv_pb2.ChangesRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_kv_pb2.ChangesResponse], _abc.AsyncIterator[_kv_pb2.ChangesResponse]]:
+        """The same as Changes, for many pages on one long-lived stream. Each request gets one response."""
 
     @_abc_1.abstractmethod
     def Restore(

@@ -7,13 +7,16 @@ from typing import Any
 
 from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
 from kvclient._api.async_commands import AsyncCommands
+from kvclient._api.async_feed import AsyncFeed
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.async_typed import AsyncTypedKeys
 from kvclient._api.containers.async_handles import AsyncHandles
 from kvclient._api.mixins import AsyncRawAccess
 from kvclient._calls import validation
+from kvclient._calls.async_feed_reader import read_page
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.entry_position import EntryPosition
+from kvclient._calls.feed_results import ChangePage, decode_page
 from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
 from kvclient._calls.members import RAW, codec_of
 from kvclient._calls.scan_position import ScanPosition, Watch
@@ -23,7 +26,9 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class AsyncKeyspace(AsyncKeys, AsyncCommands, AsyncHandles[bytes, bytes], AsyncRawAccess):
+class AsyncKeyspace(
+    AsyncKeys, AsyncCommands, AsyncHandles[bytes, bytes], AsyncFeed[bytes, bytes], AsyncRawAccess
+):
     """Reads, writes and scans the keys of one keyspace.
 
     A scan reads r replicas of each partition. It returns a key that exists throughout the scan
@@ -35,6 +40,11 @@ class AsyncKeyspace(AsyncKeys, AsyncCommands, AsyncHandles[bytes, bytes], AsyncR
     @property
     def _commands(self) -> AsyncCommands:
         return self
+
+    async def _read_changes(
+        self, request: pb.ChangesRequest, timeout: float | None
+    ) -> ChangePage[bytes, bytes]:
+        return await read_page(self._connection, request, timeout)
 
     def collection(self, key: Key) -> AsyncCollection:
         """Return a collection: a named, ordered set of keys that are stored in one partition.
@@ -246,7 +256,7 @@ class AsyncKeyspace(AsyncKeys, AsyncCommands, AsyncHandles[bytes, bytes], AsyncR
         return await self._count_of(request, timeout, watch)
 
 
-class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T]):
+class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str, T]):
     """A view of a keyspace whose values are text or JSON, from its `as_text` or `as_json`.
 
     Attributes:
@@ -257,12 +267,19 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T]):
     def __init__(self, raw: AsyncKeyspace, value_format: Format[T]) -> None:
         super().__init__(raw, value_format)
         self.raw = raw
+        self._name = raw.name
         self.count = raw.count
         self._codec = codec_of(value_format)
 
     @property
     def _commands(self) -> AsyncCommands:
         return self.raw
+
+    async def _read_changes(
+        self, request: pb.ChangesRequest, timeout: float | None
+    ) -> ChangePage[str, T]:
+        page = await self.raw._read_changes(request, timeout)  # noqa: SLF001
+        return decode_page(page, self._format)
 
     def collection(self, key: Key) -> AsyncTypedCollection[T]:
         """Return a view of a collection, in the same format.

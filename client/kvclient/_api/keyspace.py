@@ -9,11 +9,14 @@ from typing import Any
 from kvclient._api.collection import Collection, TypedCollection
 from kvclient._api.commands import Commands
 from kvclient._api.containers.handles import Handles
+from kvclient._api.feed import Feed
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import RawAccess
 from kvclient._api.typed import TypedKeys
 from kvclient._calls import validation
 from kvclient._calls.entry_position import EntryPosition
+from kvclient._calls.feed_reader import read_page
+from kvclient._calls.feed_results import ChangePage, decode_page
 from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
 from kvclient._calls.members import RAW, codec_of
 from kvclient._calls.scan_iterators import Listing
@@ -24,7 +27,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class Keyspace(Keys, Commands, Handles[bytes, bytes], RawAccess):
+class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAccess):
     """Reads, writes and scans the keys of one keyspace.
 
     A scan reads r replicas of each partition. It returns a key that exists throughout the scan
@@ -36,6 +39,11 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], RawAccess):
     @property
     def _commands(self) -> Commands:
         return self
+
+    def _read_changes(
+        self, request: pb.ChangesRequest, timeout: float | None
+    ) -> ChangePage[bytes, bytes]:
+        return read_page(self._connection, request, timeout)
 
     def collection(self, key: Key) -> Collection:
         """Return a collection: a named, ordered set of keys that are stored in one partition.
@@ -247,7 +255,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], RawAccess):
         return self._count_of(request, timeout, watch)
 
 
-class TypedKeyspace(TypedKeys[T], Handles[str, T]):
+class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
     """A view of a keyspace whose values are text or JSON, from its `as_text` or `as_json`.
 
     Attributes:
@@ -258,12 +266,19 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T]):
     def __init__(self, raw: Keyspace, value_format: Format[T]) -> None:
         super().__init__(raw, value_format)
         self.raw = raw
+        self._name = raw.name
         self.count = raw.count
         self._codec = codec_of(value_format)
 
     @property
     def _commands(self) -> Commands:
         return self.raw
+
+    def _read_changes(
+        self, request: pb.ChangesRequest, timeout: float | None
+    ) -> ChangePage[str, T]:
+        page = self.raw._read_changes(request, timeout)  # noqa: SLF001
+        return decode_page(page, self._format)
 
     def collection(self, key: Key) -> TypedCollection[T]:
         """Return a view of a collection, in the same format.

@@ -32,7 +32,7 @@ _SLOW_S = 1.0
 """Seconds without a response after which a scan page is also requested from another node. Nodes
 normally answer within half of this time.
 """
-_PAUSES_S = 0.05, 0.5
+PAUSES_S = 0.05, 0.5
 """The initial and the maximum backoff, in seconds, before retrying nodes that are temporarily
 unable to answer.
 """
@@ -46,7 +46,7 @@ _WRITES_S = 5.0
 """Seconds without a response after which a restore request is also sent to another node."""
 
 
-def _addresses(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[str]:
+def addresses_for(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[str]:
     """Return the addresses to try: connected nodes first, in the key's order of preference."""
     router = cluster.engine.router
     connections = router.order(router.partition(keyspace, hashed))
@@ -66,10 +66,10 @@ async def page_of(
         return cluster.pages.stream_to(address).fetch(request)
 
     # A keyspace scan picks a random partition for each page, to spread its load over the nodes.
-    addresses = _addresses(cluster, request.keyspace, request.collection or os.urandom(8))
+    addresses = addresses_for(cluster, request.keyspace, request.collection or os.urandom(8))
     try:
         answer = await first_answer(
-            addresses, attempt, timeout_s, stagger_s=_SLOW_S, pauses_s=_PAUSES_S
+            addresses, attempt, timeout_s, stagger_s=_SLOW_S, pauses_s=PAUSES_S
         )
     except Unavailable as error:
         replies = with_node_ids(cluster, error.replies)
@@ -96,9 +96,9 @@ async def restore_page(
             raise
 
     first = request.entries[0]
-    addresses = _addresses(cluster, request.keyspace, first.collection or first.key)
+    addresses = addresses_for(cluster, request.keyspace, first.collection or first.key)
     answer = await first_answer(
-        addresses, attempt, timeout_s, stagger_s=_WRITES_S, pauses_s=_PAUSES_S
+        addresses, attempt, timeout_s, stagger_s=_WRITES_S, pauses_s=PAUSES_S
     )
     if isinstance(answer, KVError):
         raise answer

@@ -40,6 +40,7 @@ class Code(IntEnum):
     PERMISSION_DENIED = 10
     STALE_EPOCH = 11
     INTERNAL = 12
+    CURSOR_EXPIRED = 13
 
 
 FINAL: dict[Code, type[KVError]] = {

@@ -28,7 +28,7 @@ from kvclient._transport.auth_check import Rejection
 from kvclient._transport.command_streams import CommandStreams
 from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient._transport.node_stream import NodeStream
-from kvclient._transport.page_streams import PageStreams
+from kvclient._transport.page_streams import FEEDS, SCANS, PageStreams
 from kvclient._transport.topology_codec import status_of, topology_of
 from kvclient._transport.unary import Request, SeedInfo, UnaryCaller, first_answer
 from kvclient.bounds import BOUNDS, Bounds
@@ -74,7 +74,8 @@ class ClusterConnection:
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, NodeStream] = {}
         self.tls = tls
-        self.unary, self.pages = UnaryCaller(tls), PageStreams(tls)
+        self.unary, self.pages = UnaryCaller(tls), PageStreams(SCANS, tls)
+        self.feeds = PageStreams(FEEDS, tls)
         self.commands = CommandStreams(tls)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -406,6 +407,7 @@ class ClusterConnection:
         for stream in self._streams.values():
             stream.stop()
         self.pages.stop()
+        self.feeds.stop()
         self.commands.stop()
         for task in self._tasks:
             task.cancel()
@@ -415,7 +417,9 @@ class ClusterConnection:
         self.stop()  # Stop before the first await, at which the caller may be cancelled.
         await asyncio.gather(*self._tasks, return_exceptions=True)
         closing = (self.pages.close(), *(stream.close() for stream in self._streams.values()))
-        await asyncio.gather(*closing, self.commands.close(), return_exceptions=True)
+        await asyncio.gather(
+            *closing, self.feeds.close(), self.commands.close(), return_exceptions=True
+        )
 
     def _set_alarm(self, when: float) -> None:
         if self.is_closed:

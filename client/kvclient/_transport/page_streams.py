@@ -1,4 +1,4 @@
-"""Long-lived streams for fetching the pages of scans, one for each node that is used.
+"""Long-lived streams for fetching the pages of scans or of the change feed, one for each node.
 
 Requests that start in the same pass of the event loop share one write to the socket. The node then
 handles them in one turn, and sends them to the other replicas in one frame.
@@ -12,10 +12,13 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Generic, NamedTuple, TypeVar
 
 from kvclient.errors import (
+    CursorExpired,
     InvalidRequest,
     KVError,
     PermissionDenied,
@@ -28,12 +31,14 @@ from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ClientEnd, dial
 from kvproto.tls import TLS
 
-_PATH = "/kvnode.v1.KV/Lists"
+PageT = TypeVar("PageT", bound=pb.ListResponse | pb.ChangesResponse)
+
 _QUIET_S = 2.0
 """Seconds without incoming data after which the node is pinged. If it stays silent for another half
 of this time, the stream is closed.
 """
 _FINAL: dict[pb.ErrorCode.ValueType, type[KVError]] = {
+    pb.CURSOR_EXPIRED: CursorExpired,
     pb.INVALID_REQUEST: InvalidRequest,
     pb.UNKNOWN_KEYSPACE: UnknownKeyspace,
     pb.UNAUTHENTICATED: Unauthenticated,
@@ -42,20 +47,35 @@ _FINAL: dict[pb.ErrorCode.ValueType, type[KVError]] = {
 """The failures that every node would report, so that no other node is tried."""
 
 
-class PageStreams:
-    """One client's streams for fetching scan pages, one per node. Use it only in the client's event
-    loop.
-    """
+class PageMethod(NamedTuple, Generic[PageT]):
+    """A streaming call that answers each request with one page."""
 
-    def __init__(self, tls: TLS | None = None) -> None:
-        self._tls = tls
-        self._open: dict[str, PageStream] = {}
+    path: str
+    parse: Callable[[bytes], PageT]
+    cancellation: Callable[[int], bytes] | None = None
+    """Returns the message that ends the request with an id, if requests can wait at the node."""
 
-    def stream_to(self, address: str) -> PageStream:
+
+SCANS = PageMethod("/kvnode.v1.KV/Lists", pb.ListResponse.FromString)
+FEEDS = PageMethod(
+    "/kvnode.v1.KV/ChangePages",
+    pb.ChangesResponse.FromString,
+    lambda number: pb.ChangesRequest(id=number, cancel=True).SerializeToString(),
+)
+
+
+class PageStreams(Generic[PageT]):
+    """One client's streams of one method, one per node. Use it only in the client's event loop."""
+
+    def __init__(self, method: PageMethod[PageT], tls: TLS | None) -> None:
+        self._method, self._tls = method, tls
+        self._open: dict[str, PageStream[PageT]] = {}
+
+    def stream_to(self, address: str) -> PageStream[PageT]:
         """Return the stream to a node, and open a new one if there is none or it has ended."""
         stream = self._open.get(address)
         if stream is None or stream.is_over:
-            stream = self._open[address] = PageStream(address, self._tls)
+            stream = self._open[address] = PageStream(self._method, address, self._tls)
         return stream
 
     def stop(self) -> None:
@@ -69,12 +89,12 @@ class PageStreams:
         await asyncio.gather(*(stream.ended() for stream in self._open.values()))
 
 
-class PageStream:
-    """The stream over which scan pages are fetched from one node."""
+class PageStream(Generic[PageT]):
+    """The stream over which pages are fetched from one node."""
 
-    def __init__(self, address: str, tls: TLS | None) -> None:
-        self._tls = tls
-        self._waiting: dict[int, asyncio.Future[pb.ListResponse | KVError]] = {}
+    def __init__(self, method: PageMethod[PageT], address: str, tls: TLS | None) -> None:
+        self._method, self._tls = method, tls
+        self._waiting: dict[int, asyncio.Future[PageT | KVError]] = {}
         self._unsent: dict[int, bytes] = {}
         self._has_unsent = asyncio.Event()
         self._last = 0
@@ -89,7 +109,7 @@ class PageStream:
         """Whether the stream has ended."""
         return self._task.done()
 
-    def fetch(self, request: pb.ListRequest) -> asyncio.Future[pb.ListResponse | KVError]:
+    def fetch(self, request: pb.ListRequest | pb.ChangesRequest) -> asyncio.Future[PageT | KVError]:
         """Queue a request, and return a future for its page or for an error that is final.
 
         The future raises StreamEnded if the stream failed, or if another node may succeed where
@@ -115,12 +135,15 @@ class PageStream:
         """Wait until the stream has ended."""
         await asyncio.gather(self._task, return_exceptions=True)
 
-    def _forget(self, number: int, _: object) -> None:
+    def _forget(self, number: int, answer: asyncio.Future[PageT | KVError]) -> None:
         del self._waiting[number]
-        self._unsent.pop(number, None)
+        was_sent = self._unsent.pop(number, None) is None
+        if self._method.cancellation and was_sent and answer.cancelled():
+            self._unsent[number] = self._method.cancellation(number)
+            self._has_unsent.set()
 
     def _on_response(self, data: bytes) -> None:
-        page = pb.ListResponse.FromString(data)
+        page = self._method.parse(data)
         if (answer := self._waiting.get(page.id)) is None or answer.done():
             return
         if not page.HasField("failure"):
@@ -133,7 +156,9 @@ class PageStream:
     async def _run(self, address: str) -> None:
         """Connect, and read responses until the stream ends."""
         try:
-            stream = await dial(address, _PATH, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls)
+            stream = await dial(
+                address, self._method.path, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls
+            )
             writer = asyncio.create_task(self._write(stream))
             try:
                 await stream.read_each(self._on_response)

@@ -33,11 +33,12 @@ the buffer may only mean that more input is needed.
 def encode_row(row: Row) -> str:
     """Encode a row as one line of JSON, including the newline."""
     # All fields are strings, and encoding them separately is three times as fast as a dict.
-    fields = [f'"{name}": {quoted(text)}' for name, text in fields_of(row, _is_text).items()]
+    fields = [f'"{name}": {quoted(text)}' for name, text in fields_of(row, is_text).items()]
     return f"{{{', '.join(fields)}}}\n"
 
 
-def _is_text(text: str) -> bool:
+def is_text(text: str) -> bool:
+    """Return whether data is written as a JSON string, and not as base64."""
     return text.isprintable() or not _NOISE.search(text)  # The first check is much faster.
 
 

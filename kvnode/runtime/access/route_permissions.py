@@ -32,6 +32,8 @@ METHODS: Final[dict[str, Requirement]] = {
     _KV + "Conditional": Requirement.CHECKED_BY_HANDLER,
     _KV + "List": Requirement.CHECKED_BY_HANDLER,
     _KV + "Lists": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Changes": Requirement.CHECKED_BY_HANDLER,
+    _KV + "ChangePages": Requirement.CHECKED_BY_HANDLER,
     _KV + "Restore": Requirement.CHECKED_BY_HANDLER,
     _KV + "Pipeline": Requirement.CHECKED_BY_HANDLER,
     _KV + "Commands": Requirement.CHECKED_BY_HANDLER,

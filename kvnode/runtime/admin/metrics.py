@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector
 from kvnode.core.conditional.proposer import ProposerStats
 from kvnode.core.node import Node
 from kvnode.runtime.admin.convergence import Metric
+from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.latencies import BOUNDS_US, Latencies
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.load import busy_seconds
@@ -84,6 +85,7 @@ def node_metrics(
         node.coordinator.hedges,
     )
     yield from _conditional_metrics(node.coordinator.conditional.stats)
+    yield from _feed_metrics(clients.feeds)
     yield "counter", "turns", "Iterations of the node's event processing loop.", pump.turns
     yield "counter", "events", "Events handled by the node's event processing loop.", pump.events
     yield "counter", "writes", "Write batches submitted to the store.", engine.written
@@ -109,6 +111,18 @@ def node_metrics(
         engine.free_bytes,
     )
     yield "counter", "busy_seconds", "Seconds that the node's main thread was busy.", busy_seconds()
+
+
+def _feed_metrics(feeds: FeedService) -> Iterable[Metric]:
+    """Yield the metrics of the calls of the change feed that this node has coordinated."""
+    yield "gauge", "feed_calls", "Change feed calls that are running or waiting.", feeds.in_flight
+    for name, text, count in (
+        ("feed_pages", "Pages of the change feed that this node has returned.", feeds.pages),
+        ("feed_changes", "Changes in the pages that this node has returned.", feeds.events),
+        ("feed_cursors_expired", "Change feed calls with expired cursors.", feeds.expired_cursors),
+        ("feed_calls_refused", "Change feed calls rejected as too many.", feeds.refused),
+    ):
+        yield "counter", name, text, count
 
 
 def _conditional_metrics(stats: ProposerStats) -> Iterable[Metric]:

@@ -44,6 +44,7 @@ STATUSES = {
     ErrorCode.PERMISSION_DENIED: grpc.StatusCode.PERMISSION_DENIED,
     ErrorCode.STALE_EPOCH: grpc.StatusCode.FAILED_PRECONDITION,
     ErrorCode.INTERNAL: grpc.StatusCode.INTERNAL,
+    ErrorCode.CURSOR_EXPIRED: grpc.StatusCode.OUT_OF_RANGE,
 }
 """The gRPC status that a unary call returns for each error code."""
 

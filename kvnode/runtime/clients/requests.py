@@ -151,6 +151,23 @@ class ScanResult(NamedTuple):
     """
 
 
+class FeedRequest(NamedTuple):
+    """Reads one page of the change feed. `FeedService` runs it, and kv.proto has the details."""
+
+    keyspace: str
+    cursor: bytes = b""
+    prefix: bytes = b""
+    shard: tuple[int, int] = (0, 1)
+    snapshot: bool = False
+    limit: int = 0
+    """The most changes to return. 0 means a full page."""
+    wait_ms: int = 0
+    timeout_ms: int = 0
+    """The time for the call in addition to its wait. 0 means the node's default."""
+    epoch: int = 0
+    """The epoch of the caller's topology, if it has one."""
+
+
 Request = Read | Write | ConditionalCall | ScanRequest
 Response = GetResult | WriteResult | Decision | ScanResult | Failure
 

@@ -39,6 +39,8 @@ from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.batches import PendingBatch
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all
 from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.feed_stream import FeedStream
+from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.list_stream import ListStream
@@ -125,10 +127,12 @@ class ClientService:
             limits, submit=pump.submit, refuse=self._parts.deliver, now_us=self._clock.now_us
         )
         self.latencies, self.busy_keys = Latencies(pump.tracing), HotKeys()
+        self.feeds = FeedService(validator, submit=pump.submit, why_closed=lambda: self.why_closed)
         self._unary = UnaryCalls(self, self.executor, validator, limits, self.latencies)
         self.streams: dict[str, StreamMethod] = {
             "Pipeline": self._pipeline,
             "Lists": self._lists,
+            "ChangePages": self._change_pages,
         }
         """The service's streaming methods, by name."""
 
@@ -198,6 +202,7 @@ class ClientService:
     def drain(self) -> None:
         """Reject new operations from now on, and notify every client."""
         self.is_draining = True
+        self.feeds.abort(_STOPPING)
         for session in self._sessions.values():
             if isinstance(session, ClientStream):
                 session.outgoing.force_frame()
@@ -211,6 +216,7 @@ class ClientService:
     def turn_away(self) -> None:
         """Fail all pending requests, so that clients try other nodes while this one is blocked."""
         self.end_streams()
+        self.feeds.abort(BLOCKED)
         for session in list(self._sessions.values()):
             if isinstance(session, PendingBatch):
                 session.abort(BLOCKED)
@@ -463,7 +469,7 @@ class ClientService:
     def _memory_error(self) -> str:
         return f"clients have nearly {self.limits.clients_bytes:,} bytes in flight at this node"
 
-    # ---- scans ---------------------------------------------------------------------------
+    # ---- scans and the change feed -------------------------------------------------------
 
     async def _lists(self, calls: Stream) -> None:
         session = self._open_session()
@@ -482,6 +488,9 @@ class ClientService:
             self._pump.fail(exc)
         finally:
             del self._sessions[session]
+
+    async def _change_pages(self, calls: Stream) -> None:
+        await FeedStream(self.feeds, self.validator, self._answers, self.fail).serve(calls)
 
     # ---- unary ---------------------------------------------------------------------------
 

@@ -33,6 +33,8 @@ from kvnode.runtime.clients.conditional_codec import (
     is_conditional_read,
 )
 from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.feed_codec import decode_changes, encode_changes
+from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import decode_scan, encode_page
 from kvnode.runtime.clients.request_codec import encode_failure
@@ -63,6 +65,8 @@ _CONDITIONAL_SHARE = 0.9
 """The share of its caller's time that a conditional call may use. An uncertain outcome must arrive
 before the deadline, because only its trailer has the write id that resolves it.
 """
+_WAIT_SHARE = 0.9
+"""The share of its caller's time for which a call of the change feed may wait."""
 
 
 class CallFailed(Exception):
@@ -76,6 +80,8 @@ class CallFailed(Exception):
 class CallHost(Protocol):
     """The service that the calls belong to (ClientService)."""
 
+    feeds: FeedService
+
     def kept(self, result: Result, context: Context) -> Result:
         """Return the result to send. It counts against the memory budget until the call ends."""
 
@@ -84,7 +90,7 @@ class CallHost(Protocol):
 
 
 class UnaryCalls:
-    """Implements the Get, Put, Delete, Increment, Touch, Conditional, List and Restore calls."""
+    """Implements the unary calls."""
 
     def __init__(
         self,
@@ -114,7 +120,10 @@ class UnaryCalls:
             name: self._guarded(name.lower(), method, outcome)
             for methods, outcome in ((reads, Outcome.NONE), (writes, Outcome.NOT_APPLIED))
             for name, method in methods.items()
-        } | {"Conditional": self._guarded_conditional()}
+        } | {
+            "Conditional": self._guarded_conditional(),
+            "Changes": self._guarded(None, self._changes, Outcome.NONE),
+        }
 
     def _guarded_conditional(self) -> UnaryMethod:
         """Return the handler of `Conditional`, whose reads and writes are recorded separately."""
@@ -126,8 +135,13 @@ class UnaryCalls:
 
         return call
 
-    def _guarded(self, operation: str, method: UnaryMethod, if_invalid: Outcome) -> UnaryMethod:
-        """Wrap a handler to record its latency, return failures as a status, and stop on a bug."""
+    def _guarded(
+        self, operation: str | None, method: UnaryMethod, if_invalid: Outcome
+    ) -> UnaryMethod:
+        """Wrap a handler to record its latency, return failures as a status, and stop on a bug.
+
+        `operation` is None for a call that waits on purpose, whose duration is no latency.
+        """
 
         async def call(data: bytes, context: Context) -> bytes:
             began = now_us()
@@ -146,9 +160,11 @@ class UnaryCalls:
                 self._host.fail(exc)
                 raise
             else:
-                self._latencies.note(operation, began)
+                if operation:
+                    self._latencies.note(operation, began)
                 return response
-            self._latencies.note(operation, began, failure.code)
+            if operation:
+                self._latencies.note(operation, began, failure.code)
             message = encode_failure(failure, self._validator)
             if isinstance(failure, UnresolvedWrite):
                 message.write_id, message.timestamp = failure.write_id, failure.timestamp
@@ -184,6 +200,18 @@ class UnaryCalls:
         assert isinstance(result, ScanResult)
         page = (await encode_page(scan, result)).SerializeToString()
         # The page counts against the memory budget like a value of the same size.
+        self._reserve_memory(GetResult(1, page, b"", 0, 0, None), context)
+        return page
+
+    async def _changes(self, data: bytes, context: Context) -> bytes:
+        request = decode_changes(await parsed(kv_pb2.ChangesRequest, data, context))
+        if total_ms := _timeout_ms(context, 1):
+            wait_ms = min(request.wait_ms, int(_WAIT_SHARE * total_ms))
+            request = request._replace(wait_ms=wait_ms, timeout_ms=total_ms - wait_ms)
+        result = await self._host.feeds.changes(request, CALLER.get())
+        if isinstance(result, Failure):
+            raise CallFailed(result)
+        page = await encode_changes(result)
         self._reserve_memory(GetResult(1, page, b"", 0, 0, None), context)
         return page
 

@@ -45,7 +45,8 @@ def test_reflection_lists_and_describes_the_services(channel: grpc.Channel) -> N
     assert names >= {"kvnode.v1.KV", "kvnode.v1.Cluster", "grpc.health.v1.Health"}
     service = DescriptorPool(database).FindServiceByName("kvnode.v1.KV")
     unary = {"Get", "Put", "Delete", "Increment", "Touch", "Conditional", "List", "Restore"}
-    assert {method.name for method in service.methods} == {*unary, "Lists", "Pipeline", "Commands"}
+    streams = "Lists", "ChangePages", "Pipeline", "Commands"
+    assert {method.name for method in service.methods} == {*unary, "Changes", *streams}
 
 
 @pytest.mark.parametrize("service", ["", "kvnode.v1.KV", "kvnode.v1.Cluster", "kvnode.v1.Peer"])

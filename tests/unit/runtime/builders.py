@@ -14,6 +14,7 @@ from typing import Any, Self
 import grpc
 from google.protobuf.message import Message
 
+from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.messages import Failure, Instant, NodeNumber, PeerMessage, Result, SessionId
 from kvnode.core.node import Node
@@ -77,6 +78,10 @@ class FakePost:
         self.answered.set()
         if self.services is not None:
             self.services[0].answer(session, results)
+
+    def to_consumer(self, session: SessionId, page: ChangesResult | Failure) -> None:
+        if self.services is not None:
+            self.services[0].feeds.answer(page)
 
     def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
         if self.services is not None:

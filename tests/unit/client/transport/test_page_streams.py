@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvclient._transport import page_streams
-from kvclient._transport.page_streams import PageStream
+from kvclient._transport.page_streams import SCANS, PageStream
 from kvclient.errors import UnknownKeyspace
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
@@ -42,7 +42,7 @@ def connection(monkeypatch):
 
 def test_concurrent_requests_share_one_write_and_a_cancelled_one_is_not_sent(connection):
     async def test():
-        stream = PageStream("node:1", None)
+        stream = PageStream(SCANS, "node:1", None)
         first, cancelled, last = (stream.fetch(pb.ListRequest()) for _ in range(3))
         cancelled.cancel()
         assert await connection.writes.get() == [1, 3]
@@ -56,7 +56,7 @@ def test_concurrent_requests_share_one_write_and_a_cancelled_one_is_not_sent(con
 
 def test_final_error_is_returned_and_any_other_failure_is_raised(connection):
     async def test():
-        stream = PageStream("node:1", None)
+        stream = PageStream(SCANS, "node:1", None)
         final, overloaded, unanswered = (stream.fetch(pb.ListRequest()) for _ in range(3))
         await connection.writes.get()
         connection.respond(id=1, failure=pb.Failure(code=pb.UNKNOWN_KEYSPACE))
@@ -74,7 +74,7 @@ def test_final_error_is_returned_and_any_other_failure_is_raised(connection):
 
 def test_request_fails_if_its_stream_is_stopped_before_it_has_connected(connection):
     async def test():
-        stream = PageStream("node:1", None)
+        stream = PageStream(SCANS, "node:1", None)
         page = stream.fetch(pb.ListRequest())
         stream.stop()
         with pytest.raises(StreamEnded) as ended:
