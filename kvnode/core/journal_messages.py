@@ -1,6 +1,6 @@
 """The messages with which the coordinator of a change feed call reads the members' journals.
 
-Every request gets its response at once. A request can also subscribe its sender to one
+No request waits for entries to appear. A request can also subscribe its sender to one
 `JournalWake`, so that a waiting call need not poll. A member keeps one subscription for each sender
 and filter, however many calls share it, so a call that ends has nothing to cancel.
 """
@@ -32,7 +32,7 @@ class JournalEntry(NamedTuple):
     """The hybrid time at which the replica wrote the entry."""
     fingerprint: int
     """Identifies the key's new state (kvnode.core.replica.journal.state_fingerprint). It is 0 if
-    the record was removed, and such an entry must never be skipped as a repeat.
+    the record was removed or has a conflict. Such an entry must never be skipped as a repeat.
     """
     key: StorageKey
 
@@ -63,7 +63,7 @@ class JournalResponse(NamedTuple):
     trimmed: int = 0
     """The position of the keyspace's last removed entry. A consumer below it has missed entries."""
     end: int = 0
-    """The last synced position, in any keyspace."""
+    """The last position in any keyspace. The response is sent once that position is durable."""
     expired_until: int = 0
     """No entry treats a value as expired whose expiry is after this time, in ms since 1970."""
     entries: tuple[JournalEntry, ...] = ()

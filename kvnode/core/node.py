@@ -35,6 +35,8 @@ from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.jobs.service import Service, Tick, job_of_request
+from kvnode.core.journal.responder import JournalResponder
+from kvnode.core.journal_messages import JournalRequest
 from kvnode.core.keys import StorageKey
 from kvnode.core.latches.requester import Latches
 from kvnode.core.liveness.clock_skew import ClockSkews
@@ -138,6 +140,8 @@ class Node:
             trees=trees, proofs=proofs, conflicts=conflicts, peer_levels=self.peer_levels,
             marks=marks,
         )  # fmt: skip
+        self.replica.journal.id = self.proposer.voter.store_id
+        self.journal_responder = JournalResponder(self.replica)
         self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels)
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
@@ -203,10 +207,12 @@ class Node:
     def reset_store_id(self, store_id: int, batch: WriteBatch) -> None:
         """Adopt a new store id, because the store may have lost Paxos promises.
 
-        This affects the promises for topology changes and those for conditional writes.
+        This affects the promises for topology changes and those for conditional writes. The store
+        may also have lost journal entries, which the new id reveals to consumers.
         """
         self.proposer.reset(store_id, batch)
         self.replica.proofs.fences.on_new_store_id(store_id)
+        self.replica.journal.id = store_id
 
     def propose(self, proposal: Proposal) -> None:
         """Queue a topology change. The next call of `apply` starts a Paxos round for it."""
@@ -305,6 +311,8 @@ class Node:
             # These events may have stored a hint or created a conflict. Wake the background
             # services after a delay, so that they handle many such changes together.
             self._services.wake(Instant(now + SERVICE_DELAY_US))
+        if self.journal_responder.subscriptions.count and replica.journal.pending:
+            self.journal_responder.wake(now, out)
         return Turn(replica.turn, replica.end(), out)
 
     # ---- client operations, and reads and writes between replicas ------------------------
@@ -413,6 +421,9 @@ class Node:
             if isinstance(request, SliceRequest):
                 self.pages.slices.on_request(sender, request, self._out)
                 continue
+            if isinstance(request, JournalRequest):
+                self.journal_responder.on_request(sender, request, self._now, self._out)
+                continue
             service = self._services.by_request_type[type(request)]
             if not self.jobs.is_paused(service.job):
                 self._deliver(service, service.on_request, sender, request)
@@ -429,6 +440,8 @@ class Node:
     def _on_scanned(self, event: Scanned) -> None:
         if service := self._services.owner_of(event.id):
             self._deliver(service, service.on_scanned, event)
+        elif event.id in self.journal_responder.reads:
+            self.journal_responder.on_scanned(event, self._out)
         else:
             self.pages.slices.on_scanned(event, self._out)
 
@@ -488,6 +501,7 @@ class Node:
         match event:
             case PeerUp(node):
                 self._skews.on_up(node)
+                self.journal_responder.has_met_peer = True
                 self.coordinator.on_peer_up(node)
                 self.jobs.on_up(node, self._tick())
                 self.proposer.on_up(node)

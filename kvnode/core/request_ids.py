@@ -40,6 +40,11 @@ def label_of(request_id: int) -> int:
     return request_id >> 60
 
 
+def is_client_request(request_id: int) -> bool:
+    """Return whether a client's operation awaits the response to the request with this id."""
+    return request_id > 0 and label_of(request_id) < 0b0100
+
+
 class RequestIdAllocator:
     """Allocates ids for background requests. Ids differ across restarts, so a late response matches
     no new request.

@@ -16,6 +16,7 @@ from kvnode.core.background_messages import (
     KeysResponse,
 )
 from kvnode.core.constants import TURN_OPERATIONS
+from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.messages import (
     ClientOps,
     ClientWrite,
@@ -41,6 +42,8 @@ _REQUESTS = (ReplicaWrite, ReplicaRead, ClientWrite)
 """The message types of requests from peers, in the order of the fields of `PeerRequests`."""
 _ACKS = {ReplicaWriteReply}
 _REPLIES = (ReplicaWriteReply, ReplicaReadReply, PutResult, Failure)
+_BACKGROUND_REQUESTS = (*SETTLE_REQUESTS, SliceRequest, JournalRequest)
+_BACKGROUND_RESPONSES = (*SETTLE_RESPONSES, SliceResponse, JournalResponse, JournalWake)
 
 
 def size_of(event: Any) -> int:  # any Event; mypy is slow on such a large union
@@ -87,9 +90,9 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
                 results,
             )
         )
-    if asks := [one for kind in (*SETTLE_REQUESTS, SliceRequest) for one in boxes.get(kind, ())]:
+    if asks := [one for kind in _BACKGROUND_REQUESTS for one in boxes.get(kind, ())]:
         events.append(BackgroundRequests(sender, asks))
-    if tells := [one for kind in (*SETTLE_RESPONSES, SliceResponse) for one in boxes.get(kind, ())]:
+    if tells := [one for kind in _BACKGROUND_RESPONSES for one in boxes.get(kind, ())]:
         events.append(BackgroundResponses(sender, tells))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))

@@ -124,7 +124,7 @@ class InFlight:
             self.count += count
 
     def end(self, responses: Iterable[Any]) -> None:
-        """Record responses."""
+        """Record responses. A message with id 0 answers no request."""
         count, slow_ids = 0, self._slow_ids
         for response in responses:
             first = response.id
@@ -133,7 +133,7 @@ class InFlight:
                 slow = slow_ids.intersection(range(first, first + answered))
                 slow_ids -= slow
                 answered -= len(slow)
-            if first <= OPERATION_ID_MAX:
+            if 0 < first <= OPERATION_ID_MAX:
                 count += answered
         if count:
             self.response_time.end(count)

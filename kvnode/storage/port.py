@@ -285,11 +285,12 @@ def check_changes(changes: Sequence[Change], ranges: Sequence[Range] = ()) -> No
                 assert not value.startswith(CHUNK_REFERENCE), "a value has a reserved prefix"
 
 
-def scan_all(store: Reader, family: Family) -> Iterator[tuple[bytes, bytes]]:
-    """Iterate over a whole column family. Raise StorageDamaged at an unreadable block."""
-    start = b""
+def scan_all(
+    store: Reader, family: Family, start: bytes = b"", end: bytes | None = None
+) -> Iterator[tuple[bytes, bytes]]:
+    """Iterate over a range of a column family. Raise StorageDamaged at an unreadable block."""
     while True:
-        page = store.scan(family, start, None, _PAGE)
+        page = store.scan(family, start, end, _PAGE)
         yield from page
         if is_end(page, _PAGE):
             return

@@ -37,6 +37,7 @@ from typing import Protocol
 from kvnode.core.batch import Family, WriteBatch, is_end
 from kvnode.core.keys import StorageKey
 from kvnode.core.keyspace_cleanup import CLEANED
+from kvnode.core.replica.journal_format import JOURNAL
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import is_open
 from kvnode.storage.chunks import ChunkedStore
@@ -227,9 +228,9 @@ def copy_readable(
             if family is Family.RECORDS and not _index(batch, key, value):
                 salvage.damaged += 1
                 continue
-            if family is Family.META and key == CLEANED:
+            if family is Family.META and (key == CLEANED or key.startswith(JOURNAL)):
                 # Drop the keyspace cleanup's progress, because a lost SST file may have held its
-                # deletes.
+                # deletes. Drop the journal, because it may have holes.
                 continue
             batch.put(family, key, value)
             salvage.kept += 1

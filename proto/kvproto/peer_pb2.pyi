@@ -917,6 +917,7 @@ class ExchangeAsks(_message.Message):
     HASHES_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     TAKE_OVER_FIELD_NUMBER: _builtins.int
+    JOURNALS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def roots(self) -> _containers.RepeatedCompositeFieldContainer[Global___AskRoots]: ...
     @_builtins.property
@@ -925,6 +926,10 @@ class ExchangeAsks(_message.Message):
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___AskKeys]: ...
     @_builtins.property
     def take_over(self) -> _containers.RepeatedCompositeFieldContainer[Global___TakeOver]: ...
+    @_builtins.property
+    def journals(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalRequest]:
+        """Never sent to a release before 0.4.0."""
+
     def __init__(
         self,
         *,
@@ -932,10 +937,11 @@ class ExchangeAsks(_message.Message):
         hashes: _abc.Iterable[Global___AskHashes] | None = ...,
         keys: _abc.Iterable[Global___AskKeys] | None = ...,
         take_over: _abc.Iterable[Global___TakeOver] | None = ...,
+        journals: _abc.Iterable[Global___JournalRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "keys", b"keys", "roots", b"roots", "take_over", b"take_over"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "take_over", b"take_over"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1152,6 +1158,8 @@ class ExchangeTells(_message.Message):
     HASHES_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     SLICES_FIELD_NUMBER: _builtins.int
+    JOURNALS_FIELD_NUMBER: _builtins.int
+    WAKES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def roots(self) -> _containers.RepeatedCompositeFieldContainer[Global___TellRoots]: ...
     @_builtins.property
@@ -1160,6 +1168,12 @@ class ExchangeTells(_message.Message):
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___TellKeys]: ...
     @_builtins.property
     def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___TellSlice]: ...
+    @_builtins.property
+    def journals(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalResponse]: ...
+    @_builtins.property
+    def wakes(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalFilter]:
+        """The receiver's subscriptions that a new entry has matched."""
+
     def __init__(
         self,
         *,
@@ -1167,14 +1181,137 @@ class ExchangeTells(_message.Message):
         hashes: _abc.Iterable[Global___TellHashes] | None = ...,
         keys: _abc.Iterable[Global___TellKeys] | None = ...,
         slices: _abc.Iterable[Global___TellSlice] | None = ...,
+        journals: _abc.Iterable[Global___JournalResponse] | None = ...,
+        wakes: _abc.Iterable[Global___JournalFilter] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "keys", b"keys", "roots", b"roots", "slices", b"slices"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "slices", b"slices", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExchangeTells: _TypeAlias = ExchangeTells  # noqa: Y015
+
+@_typing.final
+class JournalFilter(_message.Message):
+    """The change feed reads journals with these messages. kvnode.core.journal_messages explains their fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEAD_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    head: _builtins.bytes
+    shard: _builtins.int
+    shards: _builtins.int
+    def __init__(
+        self,
+        *,
+        head: _builtins.bytes = ...,
+        shard: _builtins.int = ...,
+        shards: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "shard", b"shard", "shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JournalFilter: _TypeAlias = JournalFilter  # noqa: Y015
+
+@_typing.final
+class JournalRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    JOURNAL_ID_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    WAKE_MS_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    journal_id: _builtins.int
+    after: _builtins.int
+    limit: _builtins.int
+    wake_ms: _builtins.int
+    @_builtins.property
+    def filter(self) -> Global___JournalFilter: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        filter: Global___JournalFilter | None = ...,
+        journal_id: _builtins.int = ...,
+        after: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        wake_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "filter", b"filter", "id", b"id", "journal_id", b"journal_id", "limit", b"limit", "wake_ms", b"wake_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JournalRequest: _TypeAlias = JournalRequest  # noqa: Y015
+
+@_typing.final
+class JournalResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    JOURNAL_ID_FIELD_NUMBER: _builtins.int
+    TRIMMED_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    EXPIRED_UNTIL_FIELD_NUMBER: _builtins.int
+    REACHED_FIELD_NUMBER: _builtins.int
+    WILL_WAKE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    status: _builtins.int
+    """A value of ReplyStatus."""
+    journal_id: _builtins.int
+    trimmed: _builtins.int
+    end: _builtins.int
+    expired_until: _builtins.int
+    reached: _builtins.int
+    will_wake: _builtins.bool
+    @_builtins.property
+    def position(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """This column and the following ones have one element for each entry."""
+
+    @_builtins.property
+    def time(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def fingerprint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        status: _builtins.int = ...,
+        journal_id: _builtins.int = ...,
+        trimmed: _builtins.int = ...,
+        end: _builtins.int = ...,
+        expired_until: _builtins.int = ...,
+        reached: _builtins.int = ...,
+        will_wake: _builtins.bool = ...,
+        position: _abc.Iterable[_builtins.int] | None = ...,
+        time: _abc.Iterable[_builtins.int] | None = ...,
+        fingerprint: _abc.Iterable[_builtins.int] | None = ...,
+        key: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "expired_until", b"expired_until", "fingerprint", b"fingerprint", "id", b"id", "journal_id", b"journal_id", "key", b"key", "position", b"position", "reached", b"reached", "status", b"status", "time", b"time", "trimmed", b"trimmed", "will_wake", b"will_wake"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JournalResponse: _TypeAlias = JournalResponse  # noqa: Y015
 
 @_typing.final
 class TellRoots(_message.Message):

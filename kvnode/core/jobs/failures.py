@@ -40,6 +40,7 @@ class JobName(StrEnum):
     CLEANUP = "cleanup"
     TREE_REBUILD = "tree-rebuild"
     SUMMARIES = "summaries"
+    FEED = "feed"
 
 
 class JobFailed(Exception):

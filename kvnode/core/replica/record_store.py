@@ -8,7 +8,7 @@ unresolved (open) conflicts. A record that is written but not yet synced to disk
 Invariants:
 - A record that cannot be read, or fails its checksums, is never treated as absent. It is reported
   for repair (kvnode.core.integrity.damaged).
-- Records, indexes, hash trees and the node clock change in one batch.
+- Records, indexes, hash trees, the journal and the node clock change in one batch.
 - Every change is reported to the `observers` (kvnode.core.replica.observers).
 - A record without versions is never stored. The node clock still covers the superseded versions, so
   they are not accepted again.
@@ -26,6 +26,7 @@ from kvnode.core.precompute import Precomputed
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
+from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.observers import RecordObserver
 from kvnode.core.replica.paxos_marks import PaxosMarks
@@ -84,6 +85,7 @@ class RecordStore:
         "conflicts",
         "damaged",
         "disputed",
+        "journal",
         "marks",
         "node_clock",
         "observers",
@@ -105,6 +107,7 @@ class RecordStore:
         proofs: UnprovenPartitions,
         conflicts: ConflictLog,
         request_ids: RequestIdAllocator,
+        journal: Journal,
         marks: PaxosMarks | None = None,
     ) -> None:
         self.node_clock = node_clock
@@ -112,6 +115,7 @@ class RecordStore:
         self.proofs = proofs
         self.conflicts = conflicts
         self.request_ids = request_ids
+        self.journal = journal
         self.tombstones = Tombstones(topology.partition_bits)
         self.precomputed = Precomputed()
         self.marks = marks or PaxosMarks()
@@ -152,6 +156,7 @@ class RecordStore:
         self._periodic = frozenset(periodic)
         self._dropped = dropped_in(topology)
         self.marks.follow(topology.epoch)
+        self.journal.follow(topology)
         self.trees.follow(topology)
         self.proofs.follow(topology)
         began = [
@@ -210,14 +215,16 @@ class RecordStore:
         return self.batch
 
     def save(self, batch: WriteBatch) -> None:
-        """Add to a write batch the changes to the node clock, the hash trees, the Paxos state and
-        the set of partitions that are still catching up.
+        """Add to a write batch the changes to the node clock, the hash trees, the Paxos state,
+        the journal and the set of partitions that are still catching up.
         """
         self.node_clock.save(batch)
         self.trees.save(batch)
         self.proofs.save(batch)
         if self.marks.changed:
             self.marks.save(batch)
+        if self.journal.pending:
+            self.journal.save(batch, self.turn, self.wall_ms)
 
     def on_synced(self, turn: int) -> None:
         """Record that the write-ahead log is durable up to and including main loop iteration
@@ -386,9 +393,10 @@ class RecordStore:
         is_open: bool = False,
         fingerprints: tuple[int, int] | None = None,
         is_permanent: bool = False,
+        is_copy: bool = False,
     ) -> None:
-        """Store or remove a fetched key's record, and update the hash trees, the tombstone index
-        and the index of unresolved conflicts.
+        """Store or remove a fetched key's record, and update the hash trees, the tombstone index,
+        the journal and the index of unresolved conflicts.
 
         Args:
             key: The record's storage key.
@@ -398,6 +406,7 @@ class RecordStore:
             fingerprints: The hashes of the old and the new record for the hash trees, if known.
             is_permanent: True if the caller knows that neither record is a tombstone or has an
                 expiry. The tombstone index then needs no update.
+            is_copy: Whether the record was streamed from another replica, and is new to this node.
         """
         if self._dropped and self.is_dropped(key):
             # The record is not stored, but the acknowledgement must still wait until the node clock
@@ -416,11 +425,31 @@ class RecordStore:
             self.trees.change(key, *fingerprints)
         if not is_permanent:
             self.tombstones.note(key, old, new, batch)
+        if self.journal.keyspaces:
+            if is_permanent and fingerprints:
+                self.journal.add(key, fingerprints[1])
+            elif new and is_copy:
+                self.journal.on_copied(key, new)
+            elif new:
+                self.journal.on_stored(key, new, is_open=is_open)
+            elif old:
+                self.journal.on_removed(key, old)
         if is_open or was_open:
             batch.changes.append((Family.CONFLICTS, key, b"" if is_open else None))
             self.conflicts.note_open(is_open - was_open, key)
         if not self._periodic or keyspace_of(key) not in self._periodic:
             self._unsynced.add(key, self.turn)
+
+    def journal_unchanged(self, key: StorageKey, record: Record) -> None:
+        """Journal a client's write that this node acknowledges although it already has `record`.
+
+        The record may have arrived as a streamed copy, without an entry, and the change feed relies
+        on an entry at each of the w replicas that acknowledge a write.
+        """
+        if self.journal.covers(key) and (data := self._records[key]):
+            self.journal.on_stored(key, data, is_open=is_open(record))
+            if keyspace_of(key) not in self._periodic:
+                self._unsynced.add(key, self.turn)
 
     def store(
         self, key: StorageKey, record: Record, *, was_open: bool, leaves_trace: bool = True

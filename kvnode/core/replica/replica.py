@@ -35,6 +35,7 @@ from kvnode.core.messages import (
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dots import DotIssuer
 from kvnode.core.replica.hash_trees import HashTrees, trees_of
+from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
@@ -43,7 +44,7 @@ from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.record_store import UnreadableRecord as UnreadableRecord
 from kvnode.core.replica.sibling_limit import limit_siblings, log_given_up
 from kvnode.core.replica.tombstones import superseded, without_live_states
-from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.request_ids import RequestIdAllocator, is_client_request
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.duplicates import drop_duplicates
@@ -140,7 +141,9 @@ class Replica(RecordStore):
         )
         conflicts = conflicts or ConflictLog(bytes_max=0)
         request_ids = RequestIdAllocator(actor)
-        super().__init__(topology, node_clock, trees, proofs, conflicts, request_ids, marks)
+        super().__init__(
+            topology, node_clock, trees, proofs, conflicts, request_ids, Journal(clock), marks
+        )
         self.number = number
         self.clock = clock
         self.peer_levels = peer_levels or PeerLevels(number)
@@ -251,6 +254,8 @@ class Replica(RecordStore):
             return self._store_own(write, change, now, was_open=is_open(mine))
         if change.record is not mine:
             self._repair_own(write, change.record, now)
+        else:
+            self.journal_unchanged(key, mine)
         return AppliedWrite.of(change, Encoded(self.held(key) or b""))
 
     def site(self, key: StorageKey, *, holds_all: bool = True) -> Site:
@@ -367,6 +372,8 @@ class Replica(RecordStore):
             kept = limit_siblings(self, key, merged, theirs.versions[request.version])
         if kept == held and held.versions:
             encoded = encode(key, kept)
+            if is_client_request(request.id):
+                self.journal_unchanged(key, kept)
         else:
             encoded = self.store(key, kept, was_open=is_open(held))
         # Add the versions to the node clock only after storing succeeded. A version that the clock

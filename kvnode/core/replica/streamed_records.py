@@ -25,7 +25,7 @@ def store_streamed(replica: Replica, key: StorageKey, record: Encoded) -> bool:
         return replica.on_write(merge, Instant(0)).status is not Status.REFUSED_FULL
     if replica.refusal(is_delete=version.is_tombstone) is not None:
         return False
-    replica.commit(key, record)
+    replica.commit(key, record, is_copy=True)
     replica.clock.observe(version.timestamp, replica.wall_ms)
     return True
 

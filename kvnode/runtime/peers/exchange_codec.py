@@ -24,9 +24,18 @@ from kvnode.core.background_messages import (
     RootsResponse,
     TakeOver,
 )
+from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.scan_messages import SliceRequest, SliceResponse
 from kvnode.core.versions.record import Encoded
+from kvnode.runtime.peers.journal_codec import (
+    decode_journal_filter,
+    decode_journal_request,
+    decode_journal_response,
+    encode_journal_filter,
+    encode_journal_request,
+    encode_journal_response,
+)
 from kvnode.runtime.peers.slice_codec import (
     decode_slice,
     decode_slice_request,
@@ -36,6 +45,8 @@ from kvnode.runtime.peers.slice_codec import (
 from kvproto import peer_pb2
 
 ItemT = TypeVar("ItemT")
+_Request = ExchangeRequest | SliceRequest | JournalRequest
+_Response = ExchangeResponse | SliceResponse | JournalResponse | JournalWake
 _VERDICTS = tuple(RootComparison)
 _LIST_MAX = 65_536
 """The most entries that one list in a frame may have."""
@@ -45,10 +56,8 @@ class BadExchange(Exception):
     """A peer sent a malformed anti-entropy message."""
 
 
-def encode_exchange_requests(
-    columns: peer_pb2.ExchangeAsks, requests: Sequence[ExchangeRequest | SliceRequest]
-) -> None:
-    """Add anti-entropy and scan requests to a frame."""
+def encode_exchange_requests(columns: peer_pb2.ExchangeAsks, requests: Sequence[_Request]) -> None:
+    """Add anti-entropy, scan and journal requests to a frame."""
     for request in requests:
         match request:
             case RootsRequest(number, lines):
@@ -71,19 +80,21 @@ def encode_exchange_requests(
                 )
             case SliceRequest():
                 encode_slice_request(columns.keys.add(), request)
+            case JournalRequest():
+                encode_journal_request(columns.journals.add(), request)
             case _:
                 assert_never(request)
 
 
 def decode_exchange_requests(
     columns: peer_pb2.ExchangeAsks,
-) -> list[ExchangeRequest | SliceRequest]:
-    """Return the anti-entropy and scan requests of a frame.
+) -> list[_Request]:
+    """Return the anti-entropy, scan and journal requests of a frame.
 
     Raises:
         BadExchange: The columns are inconsistent.
     """
-    requests: list[ExchangeRequest | SliceRequest] = []
+    requests: list[_Request] = []
     for roots in columns.roots:
         paxos = _decode_paxos(roots.paxos, len(roots.partition))
         rows = _rows(roots.partition, roots.root, roots.node_clock, roots.proven, paxos)
@@ -99,6 +110,10 @@ def decode_exchange_requests(
     requests += [
         TakeOver(o.id, Partition(o.partition), o.report, o.proven) for o in columns.take_over
     ]
+    try:
+        requests += map(decode_journal_request, columns.journals)
+    except ValueError as exc:
+        raise BadExchange(str(exc)) from exc
     return requests
 
 
@@ -108,9 +123,9 @@ def _decode_keys_request(row: peer_pb2.AskKeys) -> KeysRequest:
 
 
 def encode_exchange_responses(
-    columns: peer_pb2.ExchangeTells, responses: Sequence[ExchangeResponse | SliceResponse]
+    columns: peer_pb2.ExchangeTells, responses: Sequence[_Response]
 ) -> None:
-    """Add anti-entropy and scan responses to a frame."""
+    """Add anti-entropy, scan and journal responses to a frame."""
     for response in responses:
         match response:
             case RootsResponse(number, answers, keeps_nothing, epoch):
@@ -139,19 +154,23 @@ def encode_exchange_responses(
                 )
             case SliceResponse():
                 encode_slice(columns.slices.add(), response)
+            case JournalResponse():
+                encode_journal_response(columns.journals.add(), response)
+            case JournalWake(wanted):
+                encode_journal_filter(columns.wakes.add(), wanted)
             case _:
                 assert_never(response)
 
 
 def decode_exchange_responses(
     columns: peer_pb2.ExchangeTells,
-) -> list[ExchangeResponse | SliceResponse]:
-    """Return the anti-entropy and scan responses of a frame.
+) -> list[_Response]:
+    """Return the anti-entropy, scan and journal responses of a frame.
 
     Raises:
         BadExchange: The columns are inconsistent or hold invalid values.
     """
-    responses: list[ExchangeResponse | SliceResponse] = []
+    responses: list[_Response] = []
     for roots in columns.roots:
         paxos = _decode_paxos(roots.paxos, len(roots.partition))
         rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report, paxos)
@@ -172,12 +191,14 @@ def decode_exchange_responses(
         responses.append(KeysResponse(*fields, *copies))
     try:
         responses += map(decode_slice, columns.slices)
+        responses += map(decode_journal_response, columns.journals)
+        responses += map(JournalWake, map(decode_journal_filter, columns.wakes))
     except ValueError as exc:
         raise BadExchange(str(exc)) from exc
     return responses
 
 
-def payload(message: ExchangeRequest | ExchangeResponse | SliceRequest | SliceResponse) -> int:
+def payload(message: _Request | _Response) -> int:
     """Return the approximate size of a message in a frame, in bytes."""
     match message:
         case RootsRequest(_, lines):
@@ -197,6 +218,10 @@ def payload(message: ExchangeRequest | ExchangeResponse | SliceRequest | SliceRe
                 + 16 * len(message.keys)
                 + sum(map(len, message.records))
             )
+        case JournalResponse():
+            return sum([24 + len(entry.key) for entry in message.entries])
+        case JournalRequest() | JournalWake():
+            return len(message.filter.head)
         case HashesRequest() | KeysRequest() | SliceRequest():
             return 64
         case _:

@@ -47,6 +47,7 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
+from kvnode.core.journal_messages import JournalRequest
 from kvnode.core.messages import Event, TopologyChanged
 from kvnode.core.node import Node
 from kvnode.core.replica.proofs import mark_all_unproven
@@ -550,6 +551,8 @@ class NodeIdentity:
         if isinstance(request, SETTLE_REQUESTS):
             # Conflict resolution requests carry their own epoch, or are valid in any epoch.
             return False
+        if isinstance(request, JournalRequest):
+            return False  # A journal belongs to its node, whichever partitions the node has.
         lines = request.lines if isinstance(request, RootsRequest) else (request,)
         return any(self._ownership.since(line.partition) > epoch for line in lines)
 

@@ -20,6 +20,7 @@ from itertools import chain
 from typing import Any
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
+from kvnode.core.journal_messages import JournalResponse
 from kvnode.core.messages import (
     ClientWrite,
     ErrorCode,
@@ -525,6 +526,8 @@ def _shortened(message: PeerMessage) -> PeerMessage:
     """Return a short rejection to send instead of a reply that does not fit in the queue."""
     if isinstance(message, SliceResponse):
         return refuse_slice(message, Status.REFUSED_LOAD)
+    if isinstance(message, JournalResponse):
+        return JournalResponse(message.id, Status.REFUSED_LOAD)
     if isinstance(message, PutResult):
         why = "too many responses are waiting to be read by the node that forwarded the request"
         return without_value(message, why, OVERLOADED_RETRY_MS)

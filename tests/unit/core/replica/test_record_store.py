@@ -10,6 +10,7 @@ from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.hash_trees import fingerprint, trees_of
+from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.replica.record_store import RecordStore, UnreadableRecord
@@ -23,6 +24,7 @@ from kvnode.core.ring.topology import (
     TransferStage,
 )
 from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.resolve import is_open
 from kvnode.storage.port import scan_all
@@ -53,6 +55,7 @@ def shelf() -> RecordStore:
         UnprovenPartitions(1, TOPOLOGY),
         conflicts,
         RequestIdAllocator(9),
+        Journal(HybridClock(max_skew_ms=0)),
     )
 
 
@@ -244,7 +247,15 @@ def reopened(engine: MemoryEngine, followed: Topology) -> RecordStore:
     node_clock, proofs = NodeClock(), UnprovenPartitions(1, followed)
     node_clock.load(scan_all(engine, Family.FLOORS))
     trees, log = trees_of(followed), ConflictLog(bytes_max=0)
-    each = RecordStore(followed, node_clock, trees, proofs, log, RequestIdAllocator(10))
+    each = RecordStore(
+        followed,
+        node_clock,
+        trees,
+        proofs,
+        log,
+        RequestIdAllocator(10),
+        Journal(HybridClock(max_skew_ms=0)),
+    )
     proofs.load(dict(scan_all(engine, Family.META)).get(UNPROVEN))
     return each
 

@@ -1,0 +1,133 @@
+"""Responds to requests for this node's journal entries.
+
+Invariants:
+- A response covers every write that this node had acknowledged when the request arrived, and is
+  held until those writes are durable. A crash therefore never reuses a position that a consumer
+  has seen, even in a keyspace with periodic durability.
+- A subscription begins at the response's `end`, so no entry falls between the two.
+- The journal is served only after the node has met a peer, which would have reported that the store
+  was wiped or is an old copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvnode.core.batch import Family, is_end
+from kvnode.core.journal.subscriptions import Subscriptions, is_in_shard
+from kvnode.core.journal_messages import JournalEntry, JournalRequest, JournalResponse
+from kvnode.core.keys import keyspace_of_head
+from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned, Status
+from kvnode.core.replica.journal import KeyspaceJournal
+from kvnode.core.replica.journal_format import blocks_after, decode_block, last_position
+from kvnode.core.replica.replica import Replica
+from kvnode.core.request_ids import CLIENT_SCAN_TAG
+
+READ_BLOCKS = 1_024
+"""The most blocks that one request reads. The consumer continues with another request."""
+DECODED_BYTES = 1 << 18
+"""A response ends once blocks of this size have been decoded for it."""
+READS_MAX = 4_096
+"""The most requests that may wait for the store. Further ones are refused."""
+
+
+class _JournalRead(NamedTuple):
+    """A request that waits for the store, and the journal as it was when the request arrived."""
+
+    sender: NodeNumber
+    request: JournalRequest
+    keyspace: KeyspaceJournal
+    response: JournalResponse
+    """The response without entries. Its `reached` is the position after which to read."""
+    turn: int
+    """The turn that must be durable before the response leaves."""
+
+
+class JournalResponder:
+    """Reads the journal for the coordinators of change feed calls, and wakes those that wait."""
+
+    __slots__ = ("_replica", "has_met_peer", "reads", "subscriptions")
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self.has_met_peer = False
+        self.subscriptions = Subscriptions()
+        self.reads: dict[int, _JournalRead] = {}
+        """The requests that wait for the store, by the ids of their scans."""
+
+    def on_request(
+        self, sender: NodeNumber, request: JournalRequest, now: Instant, out: Outbox
+    ) -> None:
+        """Respond to a request, after a scan of the store if the keyspace has newer entries."""
+        journal = self._replica.journal
+        keyspace = journal.keyspaces.get(keyspace_of_head(request.filter.head))
+        refusal = self._refusal()
+        if keyspace is None or refusal is not None:
+            out.send(sender, JournalResponse(request.id, refusal or Status.REFUSED_EPOCH))
+            return
+        will_wake = request.wake_ms > 0 and self.subscriptions.add(
+            sender, request.filter, now, request.wake_ms
+        )
+        is_known = request.journal_id == journal.id and request.after <= journal.end
+        after = max(request.after if is_known else 0, keyspace.trimmed)
+        response = JournalResponse(
+            request.id, Status.DONE, journal.id, keyspace.trimmed, journal.end,
+            journal.expired_until, (), after if after < keyspace.last else journal.end, will_wake,
+        )  # fmt: skip
+        turn = self._replica.turn if journal.pending else journal.written_turn
+        if after >= keyspace.last or not request.limit:
+            out.send(sender, response, durable=turn > self._replica.synced_turn)
+            return
+        scan_id = self._replica.request_ids.next(CLIENT_SCAN_TAG)
+        self.reads[scan_id] = _JournalRead(sender, request, keyspace, response, turn)
+        start, _ = blocks_after(keyspace.name, after)
+        end, _ = blocks_after(keyspace.name, keyspace.last)
+        out.scans.append(Scan(scan_id, Family.META, start, end, READ_BLOCKS))
+
+    def on_scanned(self, event: Scanned, out: Outbox) -> None:
+        """Respond to the request for which these blocks were read."""
+        sender, request, keyspace, response, turn = self.reads.pop(event.id)
+        is_current = self._replica.journal.keyspaces.get(keyspace.name) is keyspace
+        if event.pairs is None or not is_current:
+            out.send(sender, JournalResponse(request.id, Status.ABSTAINED))
+            return
+        # Blocks may have been trimmed between the request and the scan.
+        trimmed = min(keyspace.trimmed, response.end)
+        entries, reached = self._select(request, event.pairs, max(response.reached, trimmed))
+        is_all_read = not event.pairs or reached >= last_position(event.pairs[-1][0])
+        if is_all_read and not event.is_cut and is_end(event.pairs, READ_BLOCKS):
+            reached = response.end
+        response = response._replace(trimmed=trimmed, entries=tuple(entries), reached=reached)
+        out.send(sender, response, durable=turn > self._replica.synced_turn)
+
+    def wake(self, now: Instant, out: Outbox) -> None:
+        """Wake the nodes that wait for any of the entries which this turn adds."""
+        for keys in self._replica.journal.pending.values():
+            self.subscriptions.wake(keys, self._replica.topology.partition_bits, now, out)
+
+    def _refusal(self) -> Status | None:
+        if not self.has_met_peer and len(self._replica.topology.members) > 1:
+            return Status.UNPROVEN
+        return Status.REFUSED_LOAD if len(self.reads) >= READS_MAX else None
+
+    def _select(
+        self, request: JournalRequest, blocks: Sequence[tuple[bytes, bytes]], after: int
+    ) -> tuple[list[JournalEntry], int]:
+        """Return the matching entries after a position, and the last position examined."""
+        wanted, bits = request.filter, self._replica.topology.partition_bits
+        entries: list[JournalEntry] = []
+        decoded, name = 0, b""
+        for name, block in blocks:
+            if block.find(wanted.head) < 0:
+                continue
+            for entry in decode_block(name, block):
+                is_match = entry.position > after and entry.key.startswith(wanted.head, 8)
+                if is_match and is_in_shard(entry.key, wanted, bits):
+                    if len(entries) == request.limit:
+                        return entries, entry.position - 1
+                    entries.append(entry)
+            decoded += len(block)
+            if decoded >= DECODED_BYTES:
+                break
+        return entries, max(after, last_position(name))

@@ -1,0 +1,62 @@
+"""The stored form of the journal, which docs/internals/storage-format.md describes.
+
+The entries that one turn adds to one keyspace are stored together as a *block*, so that the cost of
+a write to the store is shared among them. Everything is in Family.META, because a new column family
+would keep earlier releases from opening the store.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, count, pairwise
+
+from kvnode.core.journal_messages import JournalEntry
+from kvnode.core.keys import StorageKey
+
+JOURNAL = b"journal/"
+"""The prefix of all of the journal's keys."""
+STATE = JOURNAL + b"state/"
+"""The key of NODE_STATE. With a stored keyspace name appended, it is that of a KEYSPACE_STATE."""
+STATE_END = JOURNAL + b"state0"
+NODE_STATE = struct.Struct("<QQQ")
+KEYSPACE_STATE = struct.Struct("<QQQ")
+_BLOCKS = JOURNAL + b"block/"
+_HEADER = struct.Struct("<QH")
+
+
+def block_key(keyspace: bytes, position: int) -> bytes:
+    """Return the key of the block whose last entry has this position."""
+    return b"%b%b\x00%b" % (_BLOCKS, keyspace, position.to_bytes(8))
+
+
+def blocks_after(keyspace: bytes, position: int) -> tuple[bytes, bytes]:
+    """Return the key range [start, end) of the blocks that have entries after a position."""
+    return block_key(keyspace, position + 1), _BLOCKS + keyspace + b"\x01"
+
+
+def last_position(name: bytes) -> int:
+    """Return the position of a block's last entry, given the block's key."""
+    return int.from_bytes(name[-8:])
+
+
+def block_time(block: bytes) -> int:
+    """Return the hybrid time at which a block was written."""
+    return int.from_bytes(block[:8], "little")
+
+
+def encode_block(time: int, keys: Sequence[StorageKey], fingerprints: Sequence[int]) -> bytes:
+    """Encode entries with consecutive positions."""
+    size = len(keys)
+    numbers = struct.pack(f"<QH{size}Q{size}I", time, size, *fingerprints, *map(len, keys))
+    return numbers + b"".join(keys)
+
+
+def decode_block(name: bytes, block: bytes) -> Iterator[JournalEntry]:
+    """Iterate over the entries of the block that is stored under the key `name`."""
+    time, size = _HEADER.unpack_from(block)
+    numbers = struct.unpack_from(f"<{size}Q{size}I", block, _HEADER.size)
+    bounds = pairwise(accumulate(numbers[size:], initial=_HEADER.size + 12 * size))
+    positions = count(last_position(name) - size + 1)
+    for position, fingerprint, (start, end) in zip(positions, numbers, bounds, strict=False):
+        yield JournalEntry(position, time, fingerprint, StorageKey(block[start:end]))

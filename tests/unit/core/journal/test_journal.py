@@ -1,0 +1,252 @@
+"""The journal of one node, as a peer sees it through requests."""
+
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.batch import Family
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.journal import subscriptions
+from kvnode.core.journal.expiry import QUEUE_BATCH
+from kvnode.core.journal.responder import DECODED_BYTES, READ_BLOCKS
+from kvnode.core.journal_messages import JournalFilter, JournalRequest, JournalResponse, JournalWake
+from kvnode.core.keys import encode_key, head_of, partition_of_key
+from kvnode.core.messages import ReplicaWrite, Status
+from kvnode.core.replica.journal import BLOCK_ENTRIES, state_fingerprint
+from kvnode.core.replica.journal_format import JOURNAL, STATE
+from kvnode.core.replica.streamed_records import store_streamed
+from kvnode.core.ring.topology import Durability
+from kvnode.core.settings import Limits
+from kvnode.core.writes.put import Put
+from kvnode.core.writes.touch import Touch
+from kvproto.reserved import HIDDEN_KEY_MARK
+from kvproto.typed_keys import MEMBER_MARK
+from tests.support.core.cluster import Cluster
+from tests.unit.core import builders
+
+A, B = encode_key("default", b"a"), encode_key("default", b"b")
+ALL = JournalFilter(head_of("default"))
+ONLY_A = JournalFilter(head_of("default", b"a"))
+
+
+def topology(feed_s=60, **settings):
+    plain = builders.topology(3)
+    first = replace(plain.keyspaces[0], name="default", feed_s=feed_s, **settings)
+    return replace(plain, keyspaces=(first, replace(first, name="other")))
+
+
+def start(feed_bytes=1 << 30, **settings):
+    return Cluster(topology(**settings), Limits(feed_bytes=feed_bytes), jobs=[JobName.FEED])
+
+
+def read(cluster, after=0, *, node=1, wanted=ALL, limit=10_000, wake_ms=0):
+    cluster.sent.clear()
+    cluster.receive(2, node, JournalRequest(7, wanted, 0, after, limit, wake_ms))
+    cluster.deliver()
+    return next(iter(cluster.messages(JournalResponse)), None)
+
+
+def keys(response):
+    return [entry.key for entry in response.entries]
+
+
+def put_together(cluster, names, *, ttl_ms=0):
+    put = Put(b"v", ttl_ms and cluster.wall_ms + ttl_ms, False)
+    cluster.send(*(cluster.write_request(put, name) for name in names), to=1)
+    cluster.deliver()
+
+
+def stored(cluster):
+    return {k: v for k, v in cluster[1].stored(Family.META).items() if k.startswith(JOURNAL)}
+
+
+def test_every_replica_journals_a_write_and_keeps_it_through_a_restart():
+    cluster = start()
+    cluster.put(A, b"v")
+    cluster.restart(1)
+    cluster.put(B, b"v")
+    states = [state_fingerprint(key, cluster[1].stored()[key], 0) for key in (A, B)]
+    for node in cluster.running:
+        found = [(e.position, e.key, e.fingerprint) for e in read(cluster, node=node).entries]
+        assert found == [(1, A, states[0]), (2, B, states[1])]
+
+
+def test_a_node_without_a_feed_stores_no_journal_and_refuses_requests():
+    cluster = start(feed_s=0)
+    put_together(cluster, [A], ttl_ms=100)
+    cluster.advance(2)
+    assert not stored(cluster)
+    assert read(cluster).status is Status.REFUSED_EPOCH
+
+
+def test_parts_and_sorted_set_indexes_are_not_journaled():
+    cluster = start()
+    members = [encode_key("default", b"z", MEMBER_MARK + name) for name in (b"zm", b"i1", b"j")]
+    put_together(cluster, [*members, encode_key("default", HIDDEN_KEY_MARK + b"part")])
+    assert keys(read(cluster)) == members[:1]
+
+
+@pytest.mark.threshold("kvnode.core.replica.journal.BLOCK_ENTRIES")
+@pytest.mark.threshold("kvnode.core.journal.responder.DECODED_BYTES")
+@pytest.mark.parametrize("limit", [50, 10_000])
+def test_the_responses_for_a_shard_return_each_of_its_entries_once(limit):
+    cluster, width = start(), DECODED_BYTES // BLOCK_ENTRIES
+    names = [encode_key("default", b"%*d" % (width, i)) for i in range(BLOCK_ENTRIES + 9)]
+    put_together(cluster, names)
+    shard, bits = ALL._replace(shard=1, shards=2), cluster.topology.partition_bits
+    found, position = [], 0
+    for _ in range(3):
+        response = read(cluster, position, wanted=shard, limit=limit)
+        assert len(response.entries) <= limit
+        assert response.reached - position <= BLOCK_ENTRIES
+        found, position = found + keys(response), response.reached
+    assert position == response.end
+    assert found == [key for key in names if partition_of_key(key, bits) % 2]
+
+
+@pytest.mark.slow
+@pytest.mark.threshold("kvnode.core.journal.responder.READ_BLOCKS")
+@pytest.mark.threshold("kvnode.core.journal.trimming.TRIM_BLOCKS")
+def test_a_long_journal_is_read_and_trimmed_in_steps():
+    cluster = start(feed_s=1)
+    for key in [B] * READ_BLOCKS + [A]:
+        cluster.put(key, b"v")
+    first = read(cluster, wanted=ONLY_A)
+    assert (keys(first), first.reached) == ([], READ_BLOCKS)
+    assert keys(read(cluster, first.reached, wanted=ONLY_A)) == [A]
+    cluster.advance(2.1)
+    assert all(key.startswith(STATE) for key in stored(cluster))
+
+
+@pytest.mark.parametrize("durability", Durability)
+def test_no_response_or_wake_reveals_an_unsynced_entry(durability):
+    cluster = start(durability=durability)
+    read(cluster, wake_ms=1_000)
+    cluster.hold_sync(1)
+    cluster.put(A, b"v")
+    assert not cluster.messages(JournalWake)
+    assert read(cluster) is None
+    cluster.sync(1)
+    assert cluster.messages(JournalWake) == [JournalWake(ALL)]
+    assert [*map(keys, cluster.messages(JournalResponse))] == [[A]]
+
+
+def test_only_the_first_matching_entry_wakes_a_subscriber():
+    cluster = start()
+    other_shard = 1 - partition_of_key(A, cluster.topology.partition_bits) % 2
+    for wanted in (ONLY_A, ONLY_A, ONLY_A._replace(shard=other_shard, shards=2)):
+        assert read(cluster, wanted=wanted, wake_ms=1_000).will_wake
+    put_together(cluster, [B, encode_key("other", b"a")])
+    assert not cluster.messages(JournalWake)
+    cluster.put(A, b"1")
+    cluster.put(A, b"2")
+    assert cluster.messages(JournalWake) == [JournalWake(ONLY_A)]
+
+
+def test_subscriptions_beyond_the_limit_are_declined_until_others_lapse(monkeypatch):
+    monkeypatch.setattr(subscriptions, "SUBSCRIPTIONS_MAX", 1)
+    cluster = start()
+    assert read(cluster, wake_ms=500).will_wake
+    assert not read(cluster, wanted=ONLY_A, wake_ms=500).will_wake
+    cluster.advance(1)
+    assert read(cluster, wanted=ONLY_A, wake_ms=500).will_wake
+
+
+def test_a_wiped_node_serves_its_journal_under_a_new_id_once_it_has_met_a_peer():
+    cluster = start()
+    cluster.restart(1, is_wiped=True, is_connected=False)
+    assert read(cluster).status is Status.UNPROVEN
+    cluster.connect(1)
+    cluster.put(A, b"v")
+    response = read(cluster, 1)
+    assert response.journal_id != 0
+    assert keys(response) == [A]
+    cluster.restart(1)
+    assert read(cluster).journal_id == response.journal_id
+
+
+def test_a_feed_that_was_off_for_one_run_begins_beyond_the_old_positions():
+    cluster = start()
+    cluster.put(A, b"v")
+    end = read(cluster).end
+    cluster[1].start(topology(feed_s=0), 201)
+    assert [*stored(cluster)] == [STATE]
+    cluster[1].start(topology(), 301)
+    cluster.restart(1)
+    assert read(cluster).trimmed > end
+
+
+def test_a_streamed_copy_is_journaled_only_when_its_write_is_acknowledged():
+    cluster = start()
+    cluster.hold(lambda _, receiver, message: receiver == 1 and type(message) is ReplicaWrite)
+    cluster.put(A, b"v", to=2)
+    with cluster[1].editing(A) as replica:
+        store_streamed(replica, A, cluster[2].stored()[A])
+    assert keys(read(cluster)) == []
+    write = cluster.held[0]
+    cluster.release()
+    cluster.receive(*write)  # The repeated write changes nothing, not even the votes.
+    assert keys(read(cluster)) == [A, A]
+
+
+@pytest.mark.parametrize("copied_after_s", [1, 3])
+def test_the_expiry_of_a_streamed_copy_is_journaled(copied_after_s):
+    cluster = start()
+    cluster.drops = lambda _, receiver, message: receiver == 3
+    put_together(cluster, [A], ttl_ms=1_500)
+    cluster.advance(copied_after_s)
+    with cluster[3].editing(A) as replica:
+        store_streamed(replica, A, cluster[1].stored()[A])
+    cluster.advance(2)
+    assert keys(read(cluster, node=3)) == [A]
+
+
+@pytest.mark.threshold("kvnode.core.journal.expiry.QUEUE_BATCH")
+def test_each_expiry_is_journaled_once_across_restarts():
+    cluster = start()
+    names = [encode_key("default", b"c", b"%03d" % i) for i in range(2 * QUEUE_BATCH + 1)]
+    put_together(cluster, names, ttl_ms=1_500)
+    written = read(cluster)
+    for _ in range(2):
+        cluster.restart(1)
+        cluster.advance(3)
+    expired = read(cluster, written.end)
+    assert keys(expired) == names
+    assert expired.entries[0].fingerprint != written.entries[0].fingerprint
+
+
+def test_a_renewed_ttl_is_journaled_at_its_new_expiry_only():
+    cluster = start()
+    put_together(cluster, [A], ttl_ms=1_500)
+    cluster.run(cluster.write_request(Touch(cluster.wall_ms + 4_500), A))
+    end = read(cluster).end
+    cluster.advance(4)
+    assert keys(read(cluster, end)) == []
+    cluster.advance(2)
+    assert keys(read(cluster, end)) == [A]
+
+
+@pytest.mark.parametrize("removed_after_s", [0, 2])
+def test_a_removal_is_journaled_only_ahead_of_the_expiry_scan(removed_after_s):
+    cluster = start()
+    put_together(cluster, [A], ttl_ms=500)
+    cluster.advance(removed_after_s)
+    with cluster[1].editing(A) as replica:
+        replica.remove(A, replica.peek(A), is_known_everywhere=True)
+    cluster.advance(2)
+    assert keys(read(cluster, 1)) == [A]
+
+
+@pytest.mark.threshold("Limits.feed_bytes", lowered=True)
+def test_journals_stay_within_feed_bytes_by_losing_their_oldest_entries():
+    cluster, other = start(feed_bytes=1_000), JournalFilter(head_of("other"))
+    for name in ("other", "default"):
+        for i in range(10):
+            cluster.put(encode_key(name, b"%d" % i), b"v")
+        cluster.restart(1)
+        cluster.advance(2)
+    sizes = [len(k + v) for k, v in stored(cluster).items() if not k.startswith(STATE)]
+    assert 900 < sum(sizes) <= 1_000
+    assert len(read(cluster).entries) == 10
+    rest = read(cluster, wanted=other)
+    assert [entry.position for entry in rest.entries] == [*range(rest.trimmed + 1, 11)]
