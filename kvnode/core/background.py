@@ -24,6 +24,7 @@ from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.jobs.failures import JobFailures, JobName
 from kvnode.core.jobs.service import Registry, Tick
 from kvnode.core.jobs.supervisor import Supervisor
+from kvnode.core.journal.backfill import TimerBackfill
 from kvnode.core.journal.expiry import ExpiryScan
 from kvnode.core.journal.trimming import JournalTrimmer
 from kvnode.core.keys import Partition, StorageKey
@@ -114,6 +115,7 @@ class Background:
         )
         self.summaries = SummaryCache(registry, replica, limits.summary_bytes)
         self.expiry_scan = ExpiryScan(registry, replica)
+        self.timer_backfill = TimerBackfill(registry, replica.journal)
         self.trimmer = JournalTrimmer(registry, replica, limits.feed_bytes)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.integrity.on_scrubbed = self._on_scrubbed

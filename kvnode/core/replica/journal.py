@@ -13,11 +13,11 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.keys import Partition, StorageKey, is_part, partition_of_key, sort_part_at
+from kvnode.core.batch import Change, Family, WriteBatch
+from kvnode.core.keys import StorageKey, is_part, sort_part_at
 from kvnode.core.replica.journal_format import (
     KEYSPACE_STATE,
     NODE_STATE,
@@ -25,12 +25,13 @@ from kvnode.core.replica.journal_format import (
     block_key,
     blocks_after,
     encode_block,
+    timer_key,
 )
 from kvnode.core.replica.leaves import fingerprint
-from kvnode.core.replica.tombstones import due_time
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.hlc import HybridClock
-from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, absent_from, decode, expiry_of
+from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, decode, expiry_of
+from kvnode.core.versions.types.table import type_of
 from kvproto.typed_keys import MEMBER_MARK
 
 BLOCK_ENTRIES = 128
@@ -38,34 +39,33 @@ BLOCK_ENTRIES = 128
 _RESERVED = b"kvnode."
 """Every internal key contains these bytes."""
 _SORTED_SET_INDEX = (MEMBER_MARK + b"i", MEMBER_MARK + b"j")
+_FIRST_KEY = b"\x00"
 _META = Family.META  # Looked up once, because access to enum members is slow.
 
 
 def state_fingerprint(key: StorageKey, data: bytes, time_ms: int) -> int:
-    """Return a hash of a valid record that also shows whether the record has expired at a time.
+    """Return a hash of a valid record that also shows which of its values have expired at a time.
 
     The result is 0 if there is no record.
     """
     if not data:
         return 0
-    found = fingerprint(key, data)
-    return found ^ 0xFFFF_FFFF_FFFF_FFFF if has_expired(key, data, time_ms) else found
+    return fingerprint(key, data) ^ _last_passed(_expiries(key, data), time_ms)
 
 
-def has_expired(key: StorageKey, data: bytes, time_ms: int) -> bool:
-    """Return whether a valid record holds values, and all of them have expired at a time."""
-    expiry = _last_expiry(key, data)
-    return expiry != DELETED and expiry <= time_ms
+def _expiries(key: StorageKey, data: bytes | None) -> Sequence[int]:
+    """Return when each of a valid record's values expires, with FOREVER for those without a TTL."""
+    if not data or (expiry := expiry_of(data)) == DELETED:
+        return ()
+    if expiry != UNDECIDED:
+        return (expiry,)
+    record = decode(key, data, is_verified=True)
+    versions = type_of(record).visible(record.versions, 0)
+    return [each.expires_ms or FOREVER for each in versions if not each.is_tombstone]
 
 
-def _last_expiry(key: StorageKey, data: bytes) -> int:
-    """Return when a record's last value expires: FOREVER if never, and DELETED if it has none."""
-    if (expiry := expiry_of(data)) != UNDECIDED:
-        return expiry
-    if absent_from(data) is None:
-        return FOREVER
-    versions = decode(key, data, is_verified=True).versions
-    return max((each.expires_ms for each in versions if not each.is_tombstone), default=DELETED)
+def _last_passed(expiries: Sequence[int], time_ms: int) -> int:
+    return max([0, *[expiry for expiry in expiries if expiry <= time_ms]])
 
 
 def _is_internal(key: StorageKey) -> bool:
@@ -83,6 +83,10 @@ class KeyspaceJournal:
     last: int
     size: int = 0
     """The bytes of the stored blocks and their keys."""
+    backfill_from: bytes = _FIRST_KEY
+    """The storage key from which records may lack their timers. It is empty once none does."""
+    timers: list[Change] = field(default_factory=list)
+    """The changes to timers that have yet to be saved."""
     retention_ms: int = 0
     oldest_ms: int = 0
     """A time before which no stored block was written, in ms since 1970."""
@@ -92,8 +96,8 @@ class Journal:
     """Collects the keys that change in a turn, and adds them to the turn's write batch."""
 
     __slots__ = (
-        "_bits", "_clock", "_discarded", "_saved", "end", "expired_until", "id", "keyspaces",
-        "next_expiries", "pending", "scanned_until", "written_turn",
+        "_clock", "_discarded", "_saved", "end", "expired_until", "id", "keyspaces",
+        "pending", "scanned_until", "written_turn",
     )  # fmt: skip
 
     def __init__(self, clock: HybridClock) -> None:
@@ -110,10 +114,7 @@ class Journal:
         """The time up to which the running or last expiry scan goes, in ms since 1970."""
         self.scanned_until = 0
         """The time up to which the last complete expiry scan went."""
-        self.next_expiries: dict[Partition, int] = {}
-        """For each partition that may hold expiring values, when the expiry scan must visit it."""
         self._clock = clock
-        self._bits = 0
         self._discarded: list[bytes] = []
         self._saved = (0, 0)
         """The stored values of `expired_until` and `scanned_until`."""
@@ -128,23 +129,22 @@ class Journal:
         self.keyspaces, self.pending = {}, {}
         for key, data in states:
             if name := key.removeprefix(STATE):
-                self.keyspaces[name] = KeyspaceJournal(name, *KEYSPACE_STATE.unpack(data))
+                trimmed, last, size = KEYSPACE_STATE.unpack_from(data)
+                backfill_from = data[KEYSPACE_STATE.size :]
+                self.keyspaces[name] = KeyspaceJournal(name, trimmed, last, size, backfill_from)
             else:
                 self.end, self.expired_until, self.scanned_until = NODE_STATE.unpack(data)
         self.end = max([self.end, *(each.last for each in self.keyspaces.values())])
         self.follow(topology)
-        self.rescan()
 
     def follow(self, topology: Topology) -> None:
         """Start journaling the keyspaces that have a feed, and discard the entries of others."""
-        self._bits = topology.partition_bits
         keyspaces = () if topology.is_planned else topology.keyspaces
         feeds = {each.stored.encode(): each.feed_s for each in keyspaces if each.feed_s}
         for name, seconds in feeds.items():
             if name not in self.keyspaces:
                 self.keyspaces[name] = KeyspaceJournal(name, self.end, self.end)
                 self.pending[name] = {}
-                self.rescan()
             self.keyspaces[name].retention_ms = 1_000 * seconds
         for name in [name for name in self.keyspaces if name not in feeds]:
             del self.keyspaces[name]
@@ -154,15 +154,17 @@ class Journal:
             # epoch reveals the interruption if it was made by editing cluster.toml.
             self.end += 1
 
-    def covers(self, key: StorageKey) -> bool:
-        """Return whether changes to a key are journaled."""
-        return key[8 : key.index(0, 8)] in self.keyspaces and not _is_internal(key)
+    def keyspace_for(self, key: StorageKey) -> KeyspaceJournal | None:
+        """Return the journal of a key's keyspace, or None if the key is not journaled."""
+        if key.find(_RESERVED) > 0 and _is_internal(key):
+            return None
+        return self.keyspaces.get(key[8 : key.index(0, 8)])
 
     # ---- adding entries ------------------------------------------------------------------
 
     def add(self, key: StorageKey, state: int) -> None:
         """Add an entry with the fingerprint `state`, if changes to the key are journaled."""
-        # This repeats `covers` without its calls, because it runs for every write.
+        # This repeats `keyspace_for` to save a call, because it runs for every write.
         name = key[8 : key.index(0, 8)]
         if name not in self.keyspaces or (key.find(_RESERVED) > 0 and _is_internal(key)):
             return
@@ -171,51 +173,61 @@ class Journal:
         else:
             self.pending[name] = {key: state}
 
-    def on_stored(self, key: StorageKey, data: bytes, *, is_open: bool) -> None:
-        """Journal a key's record. `is_open` says whether the record has an unresolved conflict."""
-        if self.covers(key):
+    def on_stored(self, key: StorageKey, old: bytes | None, new: bytes, *, is_open: bool) -> None:
+        """Journal a key's new record. `is_open` says whether that has an unresolved conflict."""
+        if keyspace := self.keyspace_for(key):
             # Votes can change the winner of a conflict, but a fingerprint does not cover them.
-            self.add(key, 0 if is_open else state_fingerprint(key, data, self.expired_until))
-            self._await_expiry(key, data)
+            self.add(key, 0 if is_open else state_fingerprint(key, new, self.expired_until))
+            self._move_timers(keyspace, key, _expiries(key, old), _expiries(key, new))
 
     def on_copied(self, key: StorageKey, data: bytes) -> None:
-        """Handle a streamed record of a key that is new here. Its source has journaled the write,
-        but may give the key up before it journals the expiry.
+        """Handle a record that was streamed here, or is older than the feed. Its write needs no
+        entry, but its expiry does.
         """
-        if self.covers(key):
+        if keyspace := self.keyspace_for(key):
             self.add_if_expired(key, data)
-            self._await_expiry(key, data)
+            self._move_timers(keyspace, key, (), _expiries(key, data))
+            self.mark_changed(keyspace)
 
     def on_removed(self, key: StorageKey, old: bytes) -> None:
         """Journal the removal of a record, if it held a value that no expiry scan has reported."""
-        if self.covers(key) and _last_expiry(key, old) != DELETED:
-            due = due_time(key, old)
-            if due is None or due > self.scanned_until:
+        if (keyspace := self.keyspace_for(key)) and (expiries := _expiries(key, old)):
+            if keyspace.backfill_from or max(expiries) > self.scanned_until:
                 self.add(key, 0)
+            self._move_timers(keyspace, key, expiries, ())
 
     def add_if_expired(self, key: StorageKey, data: bytes) -> None:
-        """Journal a key if its record has expired by `expired_until`."""
-        if has_expired(key, data, self.expired_until):
+        """Journal a key if one of its values has expired by `expired_until`."""
+        if _last_passed(_expiries(key, data), self.expired_until):
             self.add(key, state_fingerprint(key, data, self.expired_until))
 
-    # ---- the schedule of the expiry scan -------------------------------------------------
+    # ---- timers (kvnode.core.journal.expiry) ---------------------------------------------
 
-    def scan_at(self, partition: Partition, due_ms: int) -> None:
-        """Make the expiry scan visit a partition once it has reached this time."""
-        self.next_expiries[partition] = min(due_ms, self.next_expiries.get(partition, due_ms))
+    def advance_time(self, wall_ms: int) -> None:
+        """Set the time up to which the next expiry scan goes."""
+        if self.expired_until < self._clock.latest_ms(wall_ms):
+            self.expired_until = max(self.expired_until, wall_ms)
+            return
+        # The cluster's clocks were set back, so values that counted as expired need timers again.
+        self.expired_until, self.scanned_until = wall_ms, 0
+        for keyspace in self.keyspaces.values():
+            keyspace.backfill_from = _FIRST_KEY
+            self.mark_changed(keyspace)
 
-    def rescan(self) -> None:
-        """Make the next expiry scan visit every partition."""
-        self.next_expiries = dict.fromkeys(map(Partition, range(1 << self._bits)), 0)
-
-    def _await_expiry(self, key: StorageKey, data: bytes) -> None:
-        if self.expired_until < (expiry := _last_expiry(key, data)) < FOREVER:
-            self.scan_at(partition_of_key(key, self._bits), expiry)
+    def _move_timers(
+        self, keyspace: KeyspaceJournal, key: StorageKey, old: Sequence[int], new: Sequence[int]
+    ) -> None:
+        for expiry in old:
+            if self.scanned_until < expiry < FOREVER and expiry not in new:
+                keyspace.timers.append((_META, timer_key(keyspace.name, expiry, key), None))
+        for expiry in new:
+            if self.expired_until < expiry < FOREVER:
+                keyspace.timers.append((_META, timer_key(keyspace.name, expiry, key), b""))
 
     # ---- storage -------------------------------------------------------------------------
 
     def mark_changed(self, keyspace: KeyspaceJournal) -> None:
-        """Have the next `save` store a keyspace's extent and the progress of the expiry scan."""
+        """Have the next `save` store a keyspace's state and timers."""
         self.pending.setdefault(keyspace.name, {})
 
     def save(self, batch: WriteBatch, turn: int, wall_ms: int) -> None:
@@ -225,6 +237,7 @@ class Journal:
             changes.append((_META, STATE, NODE_STATE.pack(self.end, *progress)))
             for name in self._discarded:
                 batch.delete_range(_META, *blocks_after(name, 0))
+                batch.delete_range(_META, timer_key(name, 0), timer_key(name, FOREVER))
                 batch.delete(_META, STATE + name)
             self._saved, self._discarded = progress, []
         time = self._clock.read(wall_ms)
@@ -240,5 +253,7 @@ class Journal:
                 keyspace.size += len(key) + len(block)
                 changes.append((_META, key, block))
             extent = KEYSPACE_STATE.pack(keyspace.trimmed, keyspace.last, keyspace.size)
-            changes.append((_META, STATE + name, extent))
+            changes.append((_META, STATE + name, extent + keyspace.backfill_from))
+            changes += keyspace.timers
+            keyspace.timers = []
         self.pending, self.written_turn = {}, turn

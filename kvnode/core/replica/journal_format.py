@@ -22,7 +22,18 @@ STATE_END = JOURNAL + b"state0"
 NODE_STATE = struct.Struct("<QQQ")
 KEYSPACE_STATE = struct.Struct("<QQQ")
 _BLOCKS = JOURNAL + b"block/"
+_TIMERS = JOURNAL + b"timer/"
 _HEADER = struct.Struct("<QH")
+
+
+def timer_key(keyspace: bytes, time_ms: int, key: bytes = b"") -> bytes:
+    """Return the key of a record's expiry timer or, without `key`, a bound for a range of them."""
+    return b"%b%b\x00%b%b" % (_TIMERS, keyspace, time_ms.to_bytes(8), key)
+
+
+def key_of_timer(name: bytes) -> StorageKey:
+    """Return the storage key of the record to which a timer belongs."""
+    return StorageKey(name[name.index(0) + 9 :])
 
 
 def block_key(keyspace: bytes, position: int) -> bytes:

@@ -431,7 +431,7 @@ class RecordStore:
             elif new and is_copy:
                 self.journal.on_copied(key, new)
             elif new:
-                self.journal.on_stored(key, new, is_open=is_open)
+                self.journal.on_stored(key, old, new, is_open=is_open)
             elif old:
                 self.journal.on_removed(key, old)
         if is_open or was_open:
@@ -446,8 +446,8 @@ class RecordStore:
         The record may have arrived as a streamed copy, without an entry, and the change feed relies
         on an entry at each of the w replicas that acknowledge a write.
         """
-        if self.journal.covers(key) and (data := self._records[key]):
-            self.journal.on_stored(key, data, is_open=is_open(record))
+        if self.journal.keyspace_for(key) and (data := self._records[key]):
+            self.journal.on_stored(key, data, data, is_open=is_open(record))
             if keyspace_of(key) not in self._periodic:
                 self._unsynced.add(key, self.turn)
 

@@ -13,6 +13,7 @@ import pytest
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.keyspace_cleanup import CLEANED
+from kvnode.core.replica.journal_format import STATE, block_key
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
@@ -122,15 +123,16 @@ def test_rebuild_keeps_metadata_hints_and_conflict_log_but_not_node_clock_or_tre
     assert kept == [Family.META, Family.HINTS, Family.CONFLICT_LOG]
 
 
-def test_rebuild_resets_the_cleanup_progress(path: Path) -> None:
+@pytest.mark.parametrize("key", [CLEANED, STATE, block_key(b"default", 1)])
+def test_rebuild_omits_the_cleanup_progress_and_the_journal(path: Path, key: bytes) -> None:
     fill(path, 1)
     with opened(path) as engine:
         batch = WriteBatch()
-        batch.put(Family.META, CLEANED, b"up to here")
+        batch.put(Family.META, key, b"up to here")
         engine.write(batch)
     rebuild(path, "a test", tuning=TUNING)
     with opened(path) as engine:
-        assert engine.multi_get(Family.META, [CLEANED, b"entry"]) == [None, b"META"]
+        assert engine.multi_get(Family.META, [key, b"entry"]) == [None, b"META"]
 
 
 def test_rebuild_recreates_the_conflict_index_from_the_records(path: Path) -> None:

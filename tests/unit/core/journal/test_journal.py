@@ -7,7 +7,8 @@ import pytest
 from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.journal import subscriptions
-from kvnode.core.journal.expiry import QUEUE_BATCH
+from kvnode.core.journal.backfill import BACKFILL_BATCH
+from kvnode.core.journal.expiry import TIMER_BATCH
 from kvnode.core.journal.responder import DECODED_BYTES, READ_BLOCKS
 from kvnode.core.journal_messages import JournalFilter, JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import encode_key, head_of, partition_of_key
@@ -167,7 +168,7 @@ def test_a_wiped_node_serves_its_journal_under_a_new_id_once_it_has_met_a_peer()
 
 def test_a_feed_that_was_off_for_one_run_begins_beyond_the_old_positions():
     cluster = start()
-    cluster.put(A, b"v")
+    put_together(cluster, [A], ttl_ms=9_000)
     end = read(cluster).end
     cluster[1].start(topology(feed_s=0), 201)
     assert [*stored(cluster)] == [STATE]
@@ -201,10 +202,10 @@ def test_the_expiry_of_a_streamed_copy_is_journaled(copied_after_s):
     assert keys(read(cluster, node=3)) == [A]
 
 
-@pytest.mark.threshold("kvnode.core.journal.expiry.QUEUE_BATCH")
+@pytest.mark.threshold("kvnode.core.journal.expiry.TIMER_BATCH")
 def test_each_expiry_is_journaled_once_across_restarts():
     cluster = start()
-    names = [encode_key("default", b"c", b"%03d" % i) for i in range(2 * QUEUE_BATCH + 1)]
+    names = [encode_key("default", b"c", b"%03d" % i) for i in range(TIMER_BATCH + 1)]
     put_together(cluster, names, ttl_ms=1_500)
     written = read(cluster)
     for _ in range(2):
@@ -213,6 +214,29 @@ def test_each_expiry_is_journaled_once_across_restarts():
     expired = read(cluster, written.end)
     assert keys(expired) == names
     assert expired.entries[0].fingerprint != written.entries[0].fingerprint
+
+
+@pytest.mark.threshold("kvnode.core.journal.backfill.BACKFILL_BATCH")
+def test_values_that_are_older_than_the_feed_are_journaled_when_they_expire():
+    cluster = start(feed_s=0)
+    names = [encode_key("default", b"%d" % i) for i in range(BACKFILL_BATCH + 1)]
+    put_together(cluster, names, ttl_ms=1_500)
+    cluster.install(replace(topology(), epoch=2))
+    cluster.advance(1)
+    assert keys(read(cluster)) == []
+    cluster.advance(2)
+    assert keys(read(cluster)) == sorted(names)
+
+
+def test_each_sibling_that_expires_is_journaled_as_a_new_state():
+    cluster = start()
+    for node, expires_ms in enumerate((0, cluster.wall_ms + 500, cluster.wall_ms + 2_500), 1):
+        cluster.run(cluster.write_request(Put(b"%d" % node, expires_ms, True), A), to=node)
+    assert len(cluster[1].record(A).versions) == 3
+    end = read(cluster).end
+    cluster.advance(4)
+    first, second = read(cluster, end).entries
+    assert first.fingerprint != second.fingerprint
 
 
 def test_a_renewed_ttl_is_journaled_at_its_new_expiry_only():
