@@ -73,3 +73,20 @@ def behind_all(prefix: bytes) -> bytes:
     """
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,))
+
+
+def next_in_range(position: bytes, head: bytes, *, head_at: int = len(_FIRST)) -> bytes:
+    """Advance a scan position past the keys with the same hash token that are outside the scan.
+
+    No key of the scan lies between the position and the result. If the position was a key outside
+    the scan, the result keeps only its first `head_at` bytes, so it does not reveal that key.
+
+    Args:
+        position: A storage key, or a position between two storage keys.
+        head: The bytes that follow the token in every key of the scan.
+        head_at: The offset at which the token ends.
+    """
+    token, rest = position[:head_at], position[head_at:]
+    if rest.startswith(head):
+        return position
+    return token + (head if rest < head else b"\xff")  # No keyspace name contains the byte FF.

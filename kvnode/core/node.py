@@ -31,12 +31,15 @@ from kvnode.core.conditional.eligibility import Eligibility
 from kvnode.core.conflicts.restoring import restore
 from kvnode.core.constants import SERVED_US, SERVICE_DELAY_US
 from kvnode.core.features import FeatureLevel, PeerLevels
+from kvnode.core.feed.coordinator import FeedCoordinator
+from kvnode.core.feed.local_requests import LocalRequests
+from kvnode.core.feed_calls import ChangesAbandoned, ClientChanges
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.jobs.service import Service, Tick, job_of_request
 from kvnode.core.journal.responder import JournalResponder
-from kvnode.core.journal_messages import JournalRequest
+from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import StorageKey
 from kvnode.core.latches.requester import Latches
 from kvnode.core.liveness.clock_skew import ClockSkews
@@ -154,6 +157,9 @@ class Node:
             acceptor=self.acceptor, enable_conditional=switch.enable,
         )  # fmt: skip
         self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
+        self.feed = FeedCoordinator(
+            LocalRequests(self.replica, self.coordinator, self._on_page_request)
+        )
         self.background = background = Background(
             self.replica, self.fallback, hints, self.proposer, limits,
             is_healthy=self.coordinator.is_healthy, disk_usage=disk_usage,
@@ -222,7 +228,7 @@ class Node:
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due, at which time `apply` must run even without events."""
         due_at = self._services.due_at
-        for at in (self.coordinator.next_wake(), self._pages_due_at):
+        for at in (self.coordinator.next_wake(), self._pages_due_at, self.feed.due_at):
             if at is not None and at < due_at:
                 due_at = at
         return due_at
@@ -235,6 +241,8 @@ class Node:
         """
         if event.reads or event.forwards:
             return None
+        if self.feed.local.pending and self.coordinator.conditional.queues.rounds:
+            return None  # The feed may be waiting for the Paxos round that these complete.
         out = Outbox()
         is_done = self.coordinator.on_plain_acks(event.sender, event.writes, out, now, wall_ms)
         return out if is_done else None
@@ -286,9 +294,8 @@ class Node:
                     self._on_requests(event, out, now)
                 case PeerReplies():
                     self._on_replies(event)
-                case ClientLists():
-                    self._begin_pages()
-                    self.pages.on_lists(event)
+                case ClientLists() | ClientChanges() | ChangesAbandoned():
+                    self._on_page_request(event)
                 case BackgroundRequests():
                     self._on_background_requests(event)
                 case BackgroundResponses():
@@ -305,6 +312,9 @@ class Node:
         if self._pages_due_at is not None:
             self.pages.end(is_busy=self.is_serving(now))
             self._pages_due_at = self.pages.next_wake()
+        if self.feed.due_at is not None or self.feed.local.pending:
+            is_sure = self._skews.is_confirmed(len(replica.topology.members))
+            self.feed.run(out, now, wall_ms if is_sure else 0)
         if now >= self._services.due_at or replica.damaged or replica.disputed:
             self._run_services()
         elif hints or replica.conflicts.changes != self._conflict_changes:
@@ -320,6 +330,18 @@ class Node:
     def _begin_pages(self) -> None:
         self.pages.begin(self._out, self._now, self._wall_ms, is_busy=self.is_serving(self._now))
         self._pages_due_at = self._now
+
+    def _on_page_request(self, event: ClientLists | ClientChanges | ChangesAbandoned) -> None:
+        match event:
+            case ClientLists():
+                self._begin_pages()
+                self.pages.on_lists(event)
+            case ClientChanges():
+                self.feed.on_call(event, self._out, self._now)
+            case ChangesAbandoned():
+                self.feed.on_abandoned(event)
+            case _:
+                assert_never(event)
 
     def _on_client_ops(self, event: ClientOps) -> None:
         coordinator = self.coordinator
@@ -432,7 +454,9 @@ class Node:
 
     def _on_background_responses(self, event: BackgroundResponses) -> None:
         for response in event.responses:
-            if service := self._services.owner_of(response.id):
+            if isinstance(response, JournalResponse | JournalWake):
+                self.feed.on_response(event.sender, response)
+            elif service := self._services.owner_of(response.id):
                 self._deliver(service, service.on_response, event.sender, response)
             else:
                 self.pages.on_response(event.sender, response)
@@ -492,12 +516,14 @@ class Node:
                 self.replica.follow(topology)
                 self.coordinator.follow()
                 self.pages.follow()
+                self.feed.on_members_changed()
                 self.background.on_topology(self._tick())
             case _:
                 assert_never(event)
         self.coordinator.clock_is_off = self._skews.is_off
 
     def _on_peer(self, event: _PeerChange) -> None:
+        self.feed.on_members_changed()
         match event:
             case PeerUp(node):
                 self._skews.on_up(node)

@@ -136,6 +136,8 @@ class ClientList(NamedTuple):
     deadline_us: int
     is_bare: bool = False
     """Whether to omit the causal context from each returned item."""
+    lists_candidates: bool = False
+    """Whether a scan for keys returns each key that may have a value, even an expired one."""
 
 
 class ListedKey(NamedTuple):

@@ -11,15 +11,17 @@ exceeds the limit is refused immediately.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import TypeVar
 
 from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.proposer import KeyProposer
+from kvnode.core.conditional.quorums import Quorum, quorums_of
 from kvnode.core.conditional.round import Phase
 from kvnode.core.constants import METADATA_ONLY_BYTES
 from kvnode.core.handoff.fallback import Fallback
-from kvnode.core.keys import StorageKey
+from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import (
     ClientGet,
     ClientWrite,
@@ -44,6 +46,13 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
 from kvnode.core.quorum.optimistic_read import OptimisticRead, may_be_optimistic
 from kvnode.core.quorum.read import ReadOp, Then
 from kvnode.core.quorum.refusals import refuse
+from kvnode.core.quorum.strict_read import (
+    OptimisticStrictRead,
+    StrictGet,
+    StrictRead,
+    put_first,
+    source_quorums,
+)
 from kvnode.core.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.replica import Replica
@@ -52,6 +61,9 @@ from kvnode.core.timer_wheel import at_common_instant, earliest
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
+
+_Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
+_GENERAL_READS = (ReadOp, StrictRead)
 
 
 class Coordinator:
@@ -212,6 +224,22 @@ class Coordinator:
         elif not (request.epoch and self.direct.on_get(SessionId(origin), request)):
             self._start_read(origin, request, None)
 
+    def on_strict_gets(self, origin: int, gets: Iterable[StrictGet]) -> None:
+        """Start strict reads of one keyspace (kvnode.core.quorum.strict_read)."""
+        ops, replica = self._ops, self._replica
+        quorums: dict[Partition, tuple[Quorum, ...]] = {}
+        for get in gets:
+            request = ops.with_current_keyspace(get.request)
+            if refusal := refuse(
+                request, in_flight=len(ops.table), limits=self._limits, now=ops.now,
+                clock_is_off=ops.clock_is_off,
+            ):  # fmt: skip
+                ops.answer(origin, refusal)
+                continue
+            if (partition := replica.trees.partition_of(request.key)) not in quorums:
+                quorums[partition] = quorums_of(replica.topology, partition, request.keyspace)
+            self._start_strict(origin, get, request, quorums[partition])
+
     def on_writes(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start the writes that arrived in one frame.
 
@@ -231,7 +259,7 @@ class Coordinator:
         self._hedging.earn()
         is_calm = not is_moving and not ops.suspects and len(reachable) >= request.r
         if is_calm and then is None and self.direct.has_met and may_be_optimistic(request):
-            self._start_optimistic(origin, request, owners, reachable)
+            self._start_optimistic(OptimisticRead, origin, request, owners, reachable)
             return
         op = ReadOp(
             ops.take_id(),
@@ -249,21 +277,47 @@ class Coordinator:
         ops.table[op.id] = op
         op.start(self)
 
+    def _start_strict(
+        self, origin: int, get: StrictGet, request: ClientGet, quorums: Sequence[Quorum]
+    ) -> None:
+        ops, ((owners, r), *further) = self._ops, quorums
+        if r and r != request.r:  # A partition without replicas keeps an r that cannot be met.
+            request = request._replace(r=r)
+        holders = ops.holders(request.key, request.keyspace.copies) if further else owners
+        reachable = ops.nearest(owners)
+        is_calm = not further and not ops.suspects and len(reachable) >= request.r
+        further += source_quorums(get, holders)
+        self._hedging.earn()
+        if is_calm and self.direct.has_met and put_first(reachable, further, r):
+            first = self._start_optimistic(OptimisticStrictRead, origin, request, owners, reachable)
+            first.get, first.quorums = get, further
+            return
+        op = StrictRead(
+            ops.take_id(), request, origin=origin, owners=owners, reachable=reachable,
+            started_us=ops.now, limits=self._limits, own=self._replica.number, epoch=ops.epoch,
+            holders=holders,
+        )  # fmt: skip
+        op.require(get, further)
+        ops.table[op.id] = op
+        op.start(self)
+
     def _start_optimistic(
         self,
+        kind: type[_Optimistic],
         origin: int,
         request: ClientGet,
         owners: Sequence[NodeNumber],
         reachable: list[NodeNumber],
-    ) -> None:
+    ) -> _Optimistic:
         ops, now, op_id = self._ops, self._ops.now, self._ops.take_id()
         hedge_at = Instant(min(now + self._hedging.hedge_delay_us(owners), request.deadline_us))
         epoch = self._replica.topology.epoch
-        op = OptimisticRead(op_id, request, origin, owners, reachable, epoch, now, hedge_at)
+        op = kind(op_id, request, origin, owners, reachable, epoch, now, hedge_at)
         ops.table[op_id] = op
         for node in op.contacted:
             self.request_read(op, node)
         ops.wheel.add(at_common_instant(hedge_at, now=now), op_id)
+        return op
 
     def _expanded(self, op: OptimisticRead | ReadOp) -> ReadOp:
         """Return a read in its general form, which replaces an optimistic one in the table."""
@@ -280,7 +334,10 @@ class Coordinator:
 
     def _restart_read(self, op: ReadOp) -> None:
         del self._ops.table[op.id]
-        self._start_read(op.origin, op.wanted, op.then)
+        if isinstance(op, StrictRead):
+            self.on_strict_gets(op.origin, (op.get,))
+        else:
+            self._start_read(op.origin, op.wanted, op.then)
 
     # ---- replies -------------------------------------------------------------------------
 
@@ -300,7 +357,7 @@ class Coordinator:
                 self._writes.replication.on_reply(op, node, reply)
                 continue
             # A ranged acknowledgement never includes a read repair.
-            if type(op) is ReadOp and first == reply.id:
+            if op is not None and first == reply.id and isinstance(op, ReadOp):
                 if reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
                     self._restart_read(op)
                 else:
@@ -327,7 +384,7 @@ class Coordinator:
         for reply in replies:
             if reply.status or reply.record or reply.id > OPERATION_ID_MAX:
                 return False
-            if type(self._ops.table.get(reply.id)) is ReadOp:
+            if type(self._ops.table.get(reply.id)) in _GENERAL_READS:
                 return False
             if queues.rounds and queues.key_awaiting(reply.id, Phase.ACCEPT):
                 return False

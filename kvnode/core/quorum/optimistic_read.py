@@ -10,6 +10,7 @@ Invariant: the messages, the timers and the result are those that a `ReadOp` wou
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import ClassVar
 
 from kvnode.core.messages import (
     ClientGet,
@@ -48,6 +49,7 @@ class OptimisticRead:
     )  # fmt: skip
 
     needs_payloads = False
+    general_form: ClassVar[type[ReadOp]] = ReadOp
 
     def __init__(
         self,
@@ -111,7 +113,7 @@ class OptimisticRead:
 
     def expanded(self, limits: Limits, own: NodeNumber) -> ReadOp:
         """Return the general form of this read, in the same state."""
-        op = ReadOp(
+        op = self.general_form(
             self.id, self.request, origin=self.origin, owners=self.holders,
             reachable=self.reachable, started_us=self.started_us, limits=limits, own=own,
             epoch=self.epoch,

@@ -15,6 +15,7 @@ other only if r replicas lack a write that the client's session has seen.
 Invariants:
 - A result needs r distinct usable responses, from caught-up (proven) replicas or from fallback
   nodes that hold a hint for the key.
+- A result also needs responses from each of the read's further `quorums`, if it has any.
 - The result covers everything that the session has seen.
 - No node is asked twice for the same data, and a node that has failed is not asked again.
 - A replica that cannot read its record (abstains) never counts as reporting the key absent.
@@ -28,6 +29,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import TypeAlias
 
+from kvnode.core.conditional.quorums import Quorum
 from kvnode.core.constants import SILENT_MS
 from kvnode.core.messages import (
     ClientGet,
@@ -45,7 +47,7 @@ from kvnode.core.quorum.replies import UNREACHED, ReadReplies, with_node_clock_c
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.record import encode
+from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import Decision, is_conflict, rule_for
 
@@ -79,6 +81,7 @@ class ReadOp:
 
     __slots__ = (
         "_decision",
+        "_fixed_time_ms",
         "_late",
         "_late_until_us",
         "_limits",
@@ -96,6 +99,7 @@ class ReadOp:
         "origin",
         "owners",
         "phase",
+        "quorums",
         "repair_failed",
         "repaired",
         "replies",
@@ -133,6 +137,8 @@ class ReadOp:
         self.owners = owners
         """The replicas that count towards r."""
         self.holders = holders = owners if holders is None else holders
+        self.quorums: Sequence[Quorum] = ()
+        """The quorums among `holders` that must respond too. Unproven replicas count in them."""
         self.epoch = epoch
         """The epoch of the topology from which `owners` was taken."""
         self.started_us = started_us
@@ -149,6 +155,8 @@ class ReadOp:
         self._decision: Decision | None = None
         self.expiry_time_ms = 0
         """The cluster time at which expiry is evaluated, fixed once for the whole read."""
+        self._fixed_time_ms: int | None = None
+        """The time to use for `expiry_time_ms`, or None for this node's clock."""
         self._limits = limits
         self._phase_ends_us = Instant(0)
         self._late_until_us = Instant(0)
@@ -227,8 +235,8 @@ class ReadOp:
             self.repair_failed = True
         else:
             self.repaired.append(node)
-            if reply.record and self.replies.learn(reply.record):
-                self._decision = self.replies.decide(self.request, now_ms=self.expiry_time_ms)
+            if reply.record:
+                self._learn(reply.record)
         self._finish_if_repaired(fx)
 
     def on_wake(self, now: Instant, fx: Effects) -> None:
@@ -284,13 +292,16 @@ class ReadOp:
         if self.replies.usable < self.request.r:
             self._request_replacements(now, fx)
             return
+        if self.quorums and (unmet := self._unmet_quorums()):
+            self._request_for_quorums(unmet, now, fx)
+            return
         if self.replies.lacks_payload():
             self._request_payloads(fx)
             return
         if not self.replies.covers_session(self.request):
             self._request_for_session(now, fx)
             return
-        self.expiry_time_ms = fx.wall_ms()
+        self.expiry_time_ms = fx.wall_ms() if self._fixed_time_ms is None else self._fixed_time_ms
         if self.replies.is_disputed or (
             is_conflict(self.replies.merged, self.expiry_time_ms)
             and rule_for(self.request.keyspace, self.request.key) is Resolve.MAJORITY
@@ -298,6 +309,24 @@ class ReadOp:
             self._vote(now, fx)
         else:
             self._decide(now, fx)
+
+    def _unmet_quorums(self) -> list[Quorum]:
+        return [each for each in self.quorums if each.count(self.replies.answered) < each.size]
+
+    def _request_for_quorums(self, unmet: Sequence[Quorum], now: Instant, fx: Effects) -> None:
+        """Ask the replicas that further quorums need, or fail the read if one cannot be met."""
+        self._reachable += [node for node in fx.others(self) if node not in self._reachable]
+        for quorum in unmet:
+            expected = [node for node in self.outstanding() if node not in self._late]
+            missing = quorum.size - quorum.count([*self.replies.answered, *expected])
+            for node in self._fresh():
+                if missing > 0 and node in quorum.nodes:
+                    missing -= self._request_from(node, fx)
+            may_do = quorum.count([*self.replies.answered, *self.outstanding()]) >= quorum.size
+            if missing > 0 and not (may_do and self._wait_for_late(now, fx)):
+                why = "a pending replica, or one with a newer write, is unavailable"
+                self._fail(fx, ErrorCode.UNAVAILABLE, why, now)
+                return
 
     def _request_payloads(self, fx: Effects) -> None:
         """Request the whole record from the owners that sent only its metadata."""
@@ -338,7 +367,14 @@ class ReadOp:
         self.phase = Phase.REPAIRING
         for node in stale[:]:
             fx.repair(self, node, state)
-        self._wait_until(now + self._limits.repair_wait_ms * 1_000, now, fx)
+        self._wait_until(self._repair_ends_at(now), now, fx)
+
+    def _repair_ends_at(self, now: Instant) -> int:
+        return now + self._limits.repair_wait_ms * 1_000
+
+    def _learn(self, record: Encoded) -> None:
+        if self.replies.learn(record):
+            self._decision = self.replies.decide(self.request, now_ms=self.expiry_time_ms)
 
     def _finish_if_repaired(self, fx: Effects) -> None:
         if self.phase is Phase.REPAIRING and not self._repairing:
@@ -371,7 +407,7 @@ class ReadOp:
         return self._request_more(fx, len(self._reachable)) > 0
 
     def _give_up(self, now: Instant, fx: Effects) -> None:
-        if self.replies.usable < self.request.r:
+        if self.replies.usable < self.request.r or self._unmet_quorums():
             self._fail(fx, ErrorCode.TIMEOUT, "the deadline passed", now)
             return
         self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)

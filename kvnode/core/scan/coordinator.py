@@ -310,7 +310,8 @@ class ScanCoordinator:
         if request.what is ScanDetail.RECORDS:
             self._merge_records(page, part, responses)
             return
-        merged = merge(responses, now_ms=self._wall_ms, is_reverse=request.span.is_reverse)
+        now_ms = 0 if request.lists_candidates else self._wall_ms
+        merged = merge(responses, now_ms=now_ms, is_reverse=request.span.is_reverse)
         part.place = merged.place
         every = merged.keys
         if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
@@ -320,6 +321,8 @@ class ScanCoordinator:
             every = {key: is_agreed for key, is_agreed in every.items() if not is_member(key)}
         if request.what is ScanDetail.ITEMS:
             part.rows = self._items(request, every, responses)
+        elif request.lists_candidates:
+            part.rows = {key: ListedKey(key) for key in every}
         else:
             part.rows = {key: ListedKey(key) if agreed else None for key, agreed in every.items()}
         page.trim(part)

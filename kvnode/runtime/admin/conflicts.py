@@ -31,6 +31,7 @@ import grpc
 
 from kvnode.core.batch import Family, is_end
 from kvnode.core.constants import WRITE_ID_BYTES
+from kvnode.core.key_ranges import next_in_range
 from kvnode.core.keys import (
     StorageKey,
     decode_key,
@@ -58,7 +59,7 @@ from kvnode.core.versions.record import DamagedRecord, decode, make_version
 from kvnode.core.versions.resolve import decide, is_conflict, rule_for
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.codec import STATUSES, encode_sibling
-from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
+from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES
 from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node

@@ -18,12 +18,12 @@ import struct
 
 from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
 from kvnode.core.features import FeatureLevel
-from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of
+from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of, next_in_range
 from kvnode.core.keys import called, decode_key, sort_part_at
 from kvnode.core.messages import Instant
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import ClientList, KeyRange, ListedKey, ListResult, ScanDetail
-from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
+from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES
 from kvnode.runtime.clients.requests import ScanRequest, ScanResult
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 

@@ -127,6 +127,8 @@ class Cluster:
         """The responses that the client has received, by request id."""
         self.pages: list[Any] = []
         """The responses to the client's scans, oldest first."""
+        self.changes: list[Any] = []
+        """The responses to calls of the change feed, oldest first."""
         self.scans: deque[tuple[int, Scan]] = deque()
         """The store scans that the nodes are waiting for."""
         self.decided: dict[int, Topology] = {}
@@ -299,6 +301,7 @@ class Cluster:
         turn = host.turn(*events, now=self.now, wall_ms=self.wall_ms)
         self._post(number, turn.out.peers, turn.out.clients)
         self.pages += [page for _, page in turn.out.pages]
+        self.changes += [page for _, page in turn.out.changes]
         self.scans += [(number, scan) for scan in turn.out.scans]
         self.on_turn(number, turn)
         if number in self._unsynced:

@@ -7,10 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.features import FeatureLevel, PeerLevels
+from kvnode.core.key_ranges import next_in_range
 from kvnode.core.keys import encode_key, head_of
 from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
-from kvnode.runtime.clients.cursors import CursorCipher, next_in_range
+from kvnode.runtime.clients.cursors import CursorCipher
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 from tests.support.core.list_pages import encode_page, list_of

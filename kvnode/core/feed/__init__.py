@@ -1,0 +1,1 @@
+"""The change feed. See docs/internals/change-feed.md."""

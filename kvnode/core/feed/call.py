@@ -1,0 +1,353 @@
+"""The state machine of one call of the change feed.
+
+A call runs in rounds. A round requests the members' journals (or, during a snapshot, a page of
+keys), reads the keys, and advances the cursor. The first round that finds changes ends the call.
+After an empty round the call is idle until a member wakes it, or its wait is over.
+
+Invariants:
+- A call gets exactly one result, before its deadline.
+- A call that cannot deliver every acknowledged write fails, or returns without `caught_up`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import NamedTuple, assert_never
+
+from kvnode.core.constants import PAGE_KEYS, PAGE_US
+from kvnode.core.feed import gaps
+from kvnode.core.feed.cursor import Cursor, Place, encode_cursor
+from kvnode.core.feed.key_reads import KeyReads
+from kvnode.core.feed.local_requests import FEED_SESSION, LocalRequests
+from kvnode.core.feed.page import JournalPage, expiry_time
+from kvnode.core.feed.snapshot import SnapshotPage, scan_request
+from kvnode.core.feed_calls import ChangesRequest, ChangesResult, KeyChange
+from kvnode.core.journal_messages import JournalFilter, JournalRequest, JournalResponse
+from kvnode.core.key_ranges import keys_of
+from kvnode.core.keys import head_of
+from kvnode.core.messages import ErrorCode, Failure, Instant, NodeNumber, Outbox, Outcome, Status
+from kvnode.core.quorum.refusals import CLOCK_IS_OFF
+from kvnode.core.request_ids import CLIENT_SCAN_TAG
+from kvnode.core.scan_messages import ClientLists, ListResult
+
+REFRESH_US = 2_000_000
+"""The interval at which an idle call reads the journals without being woken. Its cursor then keeps
+ahead of trimming, and reaches the end of a leaving member's journal.
+"""
+_POLL_US = 100_000
+"""The same interval if a member has too many subscriptions to wake this call."""
+_RESPONSE_US = 2_000_000
+"""The longest wait for a member that is not suspected."""
+_BACKOFFS_US = (5_000, 20_000, 75_000)
+"""The pauses after consecutive failed rounds. One more failure ends the call."""
+_MARGIN_US = 100_000
+"""A call is answered this long before its deadline, or a tenth of its time if that is less."""
+_ENTRIES_MIN = 128
+"""The fewest entries to request from a member, since many of them may be repeats."""
+
+
+class Moment(NamedTuple):
+    """The outbox and the time of the current turn."""
+
+    out: Outbox
+    now: Instant
+    wall_ms: int
+    """The wall-clock time, or 0 unless most members confirm it. A cursor keeps a wrong time."""
+
+
+class CallPhase(Enum):
+    """The event that a call is waiting for."""
+
+    IDLE = auto()
+    JOURNALS = auto()
+    SCAN = auto()
+    READS = auto()
+
+
+class FeedCall:
+    """One call in progress. Events only change its fields, and `step` acts on them."""
+
+    _page: JournalPage | SnapshotPage
+    _reads: KeyReads
+
+    def __init__(
+        self,
+        request: ChangesRequest,
+        cursor: Cursor | None,
+        local: LocalRequests,
+        now: Instant,
+        schedule: Callable[[FeedCall], None],
+    ) -> None:
+        """Create a call. It passes itself to `schedule` when it needs a step before `due_at`."""
+        self.request = request._replace(limit=min(request.limit, PAGE_KEYS))
+        self.filter = JournalFilter(
+            head_of(request.keyspace.stored, request.prefix), *request.shard
+        )
+        self.result: ChangesResult | Failure | None = None
+        self.round_id = 0
+        """The id of the latest requests for journals."""
+        self._cursor, self._local, self._schedule = cursor, local, schedule
+        self._in_snapshot = request.snapshot if cursor is None else bool(cursor.snapshot)
+        self._ends_at = request.deadline_us - min(_MARGIN_US, (request.deadline_us - now) // 10)
+        self._waits_until, self._works_until = now + request.wait_us, now + PAGE_US
+        self._phase, self._phase_ends_at = CallPhase.IDLE, int(now)
+        self._topology = local.replica.topology
+        """The topology with which the current round began."""
+        self._awaited: list[NodeNumber] = []
+        self._responses: dict[NodeNumber, JournalResponse] = {}
+        self._scanned: ListResult | Failure | None = None
+        self._is_woken = self._is_caught_up = self._has_advanced = False
+        self._failures: list[Failure] = []
+        """The failures of the rounds since the last successful one."""
+
+    @property
+    def due_at(self) -> Instant:
+        """When `step` must be called even if nothing happens."""
+        return Instant(min(self._phase_ends_at, self._ends_at))
+
+    def wake(self) -> None:
+        """Have the journals read again, because they or the members have changed."""
+        self._is_woken = True
+        self._schedule(self)
+
+    def abandon(self) -> None:
+        """End the call at its next step."""
+        self._ends_at = 0
+        self._schedule(self)
+
+    def on_response(self, member: NodeNumber, response: JournalResponse) -> None:
+        """Record a member's response in the current round."""
+        if self._phase is CallPhase.JOURNALS and member in self._awaited:
+            self._awaited.remove(member)
+            if response.status is Status.DONE:
+                self._responses[member] = response
+            self._schedule(self)
+
+    def step(self, at: Moment) -> None:
+        """Continue as far as possible. `result` is set if the call has ended."""
+        if self._end_if_discontinued():
+            return
+        if at.now >= self._ends_at:
+            self._end_at_deadline(at)
+            return
+        is_due = at.now >= self._phase_ends_at
+        match self._phase:
+            case CallPhase.IDLE:
+                if self._is_caught_up and at.now >= self._waits_until:
+                    self._answer()
+                elif is_due or (self._is_woken and not self._failures):
+                    self._begin_round(at)
+            case CallPhase.JOURNALS:
+                if self._topology.epoch != self._local.replica.topology.epoch:
+                    self._begin_round(at)
+                elif is_due or not any(map(self._local.coordinator.is_healthy, self._awaited)):
+                    self._on_journals(at)
+            case CallPhase.SCAN:
+                self._take_scan(at)
+            case CallPhase.READS:
+                self._continue_reads(at)
+            case _:
+                assert_never(self._phase)
+
+    # ---- finding the keys ----------------------------------------------------------------
+
+    def _begin_round(self, at: Moment) -> None:
+        topology = self._topology = self._local.replica.topology
+        cursor, self._is_woken = self._cursor, False
+        keyspace = topology.stored(self.request.keyspace.stored)
+        if keyspace is None or (cursor is not None and cursor.epoch > topology.epoch):
+            self._retry(self._unavailable("this node is still applying a change of topology"), at)
+            return
+        self.request = self.request._replace(keyspace=keyspace)
+        if self._local.coordinator.clock_is_off:
+            self.result = self._unavailable(CLOCK_IS_OFF)
+        elif cursor is not None and cursor.snapshot:
+            self._start_scan(cursor, at)
+        else:
+            self._cursor = cursor and gaps.with_members(cursor, topology)
+            self._request_journals(at)
+
+    def _request_journals(self, at: Moment) -> None:
+        local, request, members = self._local, self.request, self._topology.members
+        places = self._cursor.places if self._cursor else {}
+        share = max(_ENTRIES_MIN, request.limit * request.keyspace.n // len(members))
+        wake_ms = 2 * REFRESH_US // 1_000 if places and at.now < self._waits_until else 0
+        self.round_id = local.replica.request_ids.next(CLIENT_SCAN_TAG)
+        self._responses = {}
+        self._awaited = [m.number for m in members if local.coordinator.is_healthy(m.number)]
+        for member in self._awaited:
+            place, limit = places.get(member, Place(0, 0)), share if member in places else 0
+            at.out.send(member, JournalRequest(self.round_id, self.filter, *place, limit, wake_ms))
+        self._enter(CallPhase.JOURNALS, min(at.now + _RESPONSE_US, self._halfway(at)))
+
+    def _on_journals(self, at: Moment) -> None:
+        if self._cursor is None:
+            self._create_cursor(at)
+            return
+        cursor = gaps.with_losses(self._cursor, self._responses)
+        if gaps.may_miss_writes(cursor, self.request.keyspace):
+            self._expire(gaps.describe(cursor, self._topology))
+            return
+        cursor = cursor._replace(time_ms=expiry_time(cursor, self._responses, at.wall_ms))
+        self._start_reads(JournalPage(cursor, self._responses, self.request.limit), at)
+
+    def _create_cursor(self, at: Moment) -> None:
+        """Note the journals' ends. A snapshot lists nothing before that."""
+        keyspace = self.request.keyspace
+        cursor = gaps.new_cursor(self._topology, keyspace, self._responses)
+        if gaps.may_miss_writes(cursor, keyspace) or not self._responses:
+            self._retry(self._too_few_journals(cursor), at)
+            return
+        if self.request.snapshot:
+            cursor = cursor._replace(snapshot=keys_of(keyspace).start)
+        self.result = ChangesResult(
+            self.request.id, (), encode_cursor(cursor), False, self._in_snapshot
+        )
+
+    def _start_scan(self, cursor: Cursor, at: Moment) -> None:
+        scan = scan_request(
+            self.request, cursor.snapshot, self._topology,
+            number=self._local.expect(self._on_scanned), deadline_us=self._halfway(at),
+        )  # fmt: skip
+        self._enter(CallPhase.SCAN, self._ends_at)
+        self._local.start_scan(ClientLists(FEED_SESSION, (scan,)))
+
+    def _on_scanned(self, result: ListResult | Failure) -> None:
+        self._scanned = result
+        self._schedule(self)
+
+    def _take_scan(self, at: Moment) -> None:
+        assert self._cursor is not None
+        scanned, self._scanned = self._scanned, None
+        if isinstance(scanned, Failure):
+            self._retry(scanned, at)
+        elif scanned is not None:
+            cursor = self._cursor._replace(time_ms=expiry_time(self._cursor, {}, at.wall_ms))
+            bits = self._topology.partition_bits
+            self._start_reads(SnapshotPage(cursor, self.request, scanned, bits), at)
+
+    # ---- reading the keys ----------------------------------------------------------------
+
+    def _start_reads(self, page: JournalPage | SnapshotPage, at: Moment) -> None:
+        self._page = page
+        self._reads = KeyReads(
+            self._local, self.request.keyspace, page.cursor, page.sources,
+            on_batch=lambda: self._schedule(self),
+        )  # fmt: skip
+        self._enter(CallPhase.READS, self._ends_at)
+        self._continue_reads(at)
+
+    def _continue_reads(self, at: Moment) -> None:
+        deadline = Instant(min(at.now + _RESPONSE_US, self._ends_at))
+        if not self._reads.in_flight and not self._reads.start_batch(deadline):
+            self._end_round(at)
+
+    def _end_round(self, at: Moment) -> None:
+        changes, cursor = self._page.finish(self._reads.states)
+        failure, is_at_end = self._reads.failure, False
+        if not self._in_snapshot:
+            missing = gaps.missing_members(self._topology, self._responses)
+            is_at_end = all(cursor.places[m].position >= r.end for m, r in self._responses.items())
+            if is_at_end and gaps.may_miss_writes(cursor, self.request.keyspace, missing):
+                failure = self._too_few_journals(cursor)
+            if gaps.may_close_gaps(missing, is_at_end=is_at_end):
+                cursor = cursor._replace(gaps={}, complete_epoch=cursor.epoch)
+        self._cursor, self._is_caught_up = cursor, is_at_end and failure is None
+        if changes:
+            self._answer(changes)
+        elif failure is not None:
+            self._retry(failure, at)
+        elif not self._reads.in_flight:
+            self._after_empty_round(at)
+
+    def _after_empty_round(self, at: Moment) -> None:
+        self._failures, self._has_advanced = [], True
+        if not self._is_caught_up:
+            if self._in_snapshot or at.now >= max(self._works_until, self._waits_until):
+                self._answer()
+            else:
+                self._begin_round(at)
+        elif at.now >= self._waits_until:
+            self._answer()
+        elif self._is_woken:
+            self._begin_round(at)
+        else:
+            will_wake = all(each.will_wake for each in self._responses.values())
+            interval = REFRESH_US if will_wake else _POLL_US
+            # All idle calls use the same instants, so that their requests share frames.
+            self._enter(CallPhase.IDLE, min((at.now // interval + 1) * interval, self._waits_until))
+
+    def _enter(self, phase: CallPhase, ends_at: int) -> None:
+        self._phase, self._phase_ends_at = phase, ends_at
+
+    def _halfway(self, at: Moment) -> int:
+        """Return the time by which the keys must be known, so that they can still be read."""
+        return (at.now + self._ends_at + 1) // 2
+
+    # ---- results -------------------------------------------------------------------------
+
+    def _answer(self, changes: Sequence[KeyChange] = ()) -> None:
+        assert self._cursor is not None
+        cursor = encode_cursor(self._cursor)
+        self.result = ChangesResult(
+            self.request.id, tuple(changes), cursor, self._is_caught_up, self._in_snapshot
+        )
+
+    def _retry(self, failure: Failure, at: Moment) -> None:
+        failure = failure._replace(id=self.request.id)
+        if len(self._failures) == len(_BACKOFFS_US):
+            self.result = failure
+            return
+        self._enter(CallPhase.IDLE, at.now + _BACKOFFS_US[len(self._failures)])
+        self._failures.append(failure)
+
+    def _end_at_deadline(self, at: Moment) -> None:
+        if self._phase is CallPhase.READS:
+            self._end_round(at)
+        if self.result is not None:
+            return
+        if self._failures:
+            self.result = self._failures[-1]
+        elif self._has_advanced:
+            self._answer()
+        else:
+            self.result = failed(self.request, ErrorCode.TIMEOUT, "the deadline passed")
+
+    def _end_if_discontinued(self) -> bool:
+        """Fail the call if its feed does not exist, or no longer does. Return whether it failed."""
+        topology, cursor = self._local.replica.topology, self._cursor
+        name = self.request.keyspace.name
+        keyspace = topology.keyspace(name)
+        if cursor is not None:
+            if cursor.epoch > topology.epoch:
+                return False  # This node may not have learned of the feed yet.
+            if keyspace is None:
+                self._expire(f"keyspace {name} was dropped")
+            elif why := gaps.why_discontinued(cursor, keyspace):
+                self._expire(why)
+        elif keyspace is None:
+            text = f"keyspace {name} was dropped"
+            self.result = failed(self.request, ErrorCode.UNKNOWN_KEYSPACE, text)
+        elif not keyspace.feed_s:
+            command = f"kvnode keyspace alter {name} --feed SECONDS"
+            text = f"keyspace {name} has no change feed: turn it on with `{command}`"
+            self.result = failed(self.request, ErrorCode.INVALID_REQUEST, text)
+        return self.result is not None
+
+    def _expire(self, why: str) -> None:
+        text = f"the cursor has expired: {why}; start again without a cursor, and take a snapshot"
+        self.result = failed(self.request, ErrorCode.CURSOR_EXPIRED, text)
+
+    def _too_few_journals(self, cursor: Cursor) -> Failure:
+        missing = gaps.missing_members(self._topology, self._responses)
+        causes = gaps.describe(cursor, self._topology, missing)
+        return self._unavailable(f"the feed cannot read enough journals: {causes}")
+
+    def _unavailable(self, text: str) -> Failure:
+        return failed(self.request, ErrorCode.UNAVAILABLE, text)
+
+
+def failed(request: ChangesRequest, code: ErrorCode, text: str) -> Failure:
+    """Return the failure of a call."""
+    return Failure(request.id, code, Outcome.NONE, text, 0, ())

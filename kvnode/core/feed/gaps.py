@@ -1,0 +1,125 @@
+"""Decides whether a cursor can still deliver every acknowledged write.
+
+An acknowledged write is in the journals of w replicas. With w of 2 or more, a consumer can
+therefore do without the unread entries of one member (a gap), but not of two.
+
+Invariant: a position skips entries only if its member becomes a gap, and stays one until the
+consumer has read all other journals to their ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from kvnode.core.feed.cursor import Cursor, Gap, Place
+from kvnode.core.journal_messages import JournalResponse
+from kvnode.core.messages import NodeNumber
+from kvnode.core.ring.topology import Keyspace, Topology
+
+Responses = Mapping[NodeNumber, JournalResponse]
+
+_CAUSES = {
+    Gap.UNSTARTED: "did not respond when the cursor was created",
+    Gap.TRIMMED: "has discarded unread changes (see the settings feed and feed_bytes)",
+    Gap.LOST: "has lost its journal",
+    Gap.DEPARTED: "was removed before its journal had been read",
+}
+
+
+def new_cursor(topology: Topology, keyspace: Keyspace, responses: Responses) -> Cursor:
+    """Return a cursor at the ends of the journals. A member that has not responded is a gap."""
+    return Cursor(
+        keyspace.generation,
+        keyspace.feed_since,
+        epoch=topology.epoch,
+        complete_epoch=topology.epoch,
+        time_ms=max((each.expired_until for each in responses.values()), default=0),
+        next_number=topology.next_number,
+        places={member: Place(each.journal_id, each.end) for member, each in responses.items()},
+        gaps=dict.fromkeys(missing_members(topology, responses), Gap.UNSTARTED),
+    )
+
+
+def missing_members(topology: Topology, responses: Responses) -> list[NodeNumber]:
+    """Return the members that have not responded."""
+    return [member.number for member in topology.members if member.number not in responses]
+
+
+def with_members(cursor: Cursor, topology: Topology) -> Cursor:
+    """Return a cursor after the joins and departures since its epoch."""
+    if cursor.epoch == topology.epoch:
+        return cursor
+    places = {**dict.fromkeys(joined_since(cursor, topology), Place(0, 0)), **cursor.places}
+    gaps = dict(cursor.gaps)
+    for member in [each for each in places if topology.by_number(each) is None]:
+        if not has_read_to_departure(topology, member, places.pop(member)):
+            gaps[member] = Gap.DEPARTED
+    return cursor._replace(
+        epoch=topology.epoch, next_number=topology.next_number, places=places, gaps=gaps
+    )
+
+
+def joined_since(cursor: Cursor, topology: Topology) -> Iterable[NodeNumber]:
+    """Return the members that have joined since a cursor's epoch, even if they have left again."""
+    return range(cursor.next_number, topology.next_number)
+
+
+def has_read_to_departure(topology: Topology, member: NodeNumber, place: Place) -> bool:
+    """Return whether a place is at the end with which a member has left."""
+    return any(
+        (end.number, end.journal_id) == (member, place.journal_id)
+        and end.position <= place.position
+        for end in topology.departed
+    )
+
+
+def with_losses(cursor: Cursor, responses: Responses) -> Cursor:
+    """Return a cursor with a gap, and a new place, for each member that cannot continue at its."""
+    places, gaps = dict(cursor.places), dict(cursor.gaps)
+    for member, response in responses.items():
+        if (gap := gap_at(places.get(member), response)) is not None:
+            position = response.end if gap is Gap.UNSTARTED else response.trimmed
+            places[member], gaps[member] = Place(response.journal_id, position), gap
+    return cursor._replace(places=places, gaps=gaps)
+
+
+def gap_at(place: Place | None, response: JournalResponse) -> Gap | None:
+    """Return why a journal does not continue at a place, or None if it does."""
+    if place is None:
+        return Gap.UNSTARTED
+    if place.journal_id != response.journal_id or place.position > response.end:
+        return Gap.LOST
+    return Gap.TRIMMED if place.position < response.trimmed else None
+
+
+def allowed_gaps(cursor: Cursor, keyspace: Keyspace) -> int:
+    """Return how many journals a consumer can do without. Earlier values of w are not known."""
+    has_changed = keyspace.other is not None or keyspace.since > cursor.complete_epoch
+    return 0 if keyspace.w == 1 or has_changed else 1
+
+
+def may_miss_writes(cursor: Cursor, keyspace: Keyspace, missing: Iterable[NodeNumber] = ()) -> bool:
+    """Return whether the gaps and the missing members may hold all entries of a write."""
+    return len({*cursor.gaps, *missing}) > allowed_gaps(cursor, keyspace)
+
+
+def may_close_gaps(missing: Collection[NodeNumber], *, is_at_end: bool) -> bool:
+    """Return whether the other journals have supplied every write that the gaps held."""
+    return is_at_end and not missing
+
+
+def why_discontinued(cursor: Cursor, keyspace: Keyspace) -> str:
+    """Return why a cursor's feed no longer exists, or "" if it does."""
+    if keyspace.generation != cursor.generation:
+        return f"keyspace {keyspace.name} was {'flushed' if keyspace.flushed else 'dropped'}"
+    if not keyspace.feed_s or keyspace.feed_since != cursor.feed_since:
+        return f"the feed of keyspace {keyspace.name} was turned off"
+    return ""
+
+
+def describe(cursor: Cursor, topology: Topology, missing: Iterable[NodeNumber] = ()) -> str:
+    """Name each gap and each missing member with its cause, for an error message."""
+    causes = {member: _CAUSES[gap] for member, gap in cursor.gaps.items()}
+    causes |= dict.fromkeys(missing, "does not respond")
+    names = {member.number: member.id for member in topology.members}
+    return ", ".join(f"{names.get(n, f'member {n}')} {causes[n]}" for n in sorted(causes))

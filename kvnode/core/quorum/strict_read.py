@@ -1,0 +1,126 @@
+"""A quorum read whose result no later read of this kind can fall behind.
+
+An ordinary get returns its result even if its read repair fails, and uses one preference list
+while a partition moves. The change feed cannot do so, because it delivers each state only once.
+
+Invariants:
+- The result includes the records of every quorum that a Paxos ACCEPT would need, and of one current
+  replica from each group of `StrictGet.sources`. Fallback nodes are never asked.
+- All those replicas have durably stored the result, or a newer state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kvnode.core.conditional.quorums import Quorum
+from kvnode.core.messages import (
+    ClientGet,
+    ErrorCode,
+    GetResult,
+    Instant,
+    NodeNumber,
+    ReplicaReadReply,
+    Status,
+)
+from kvnode.core.quorum.optimistic_read import OptimisticRead
+from kvnode.core.quorum.read import Effects, ReadOp
+from kvnode.core.settings import Limits
+from kvnode.core.versions.record import Encoded, encode
+
+
+@dataclass(slots=True)
+class StrictGet:
+    """The request for a strict read."""
+
+    request: ClientGet
+    sources: Sequence[Sequence[NodeNumber]]
+    """For each state that the result must include, the nodes that are known to have stored it."""
+    time_ms: int
+    """The time at which expiry is evaluated."""
+    record: bytes = b""
+    """Once the read has succeeded, the merged record. It is empty if no replica has one."""
+
+
+def source_quorums(get: StrictGet, holders: Sequence[NodeNumber]) -> list[Quorum]:
+    """Return a quorum of one for each group of sources that still replicates the key."""
+    groups = [tuple([node for node in nodes if node in holders]) for nodes in get.sources]
+    return [Quorum(nodes, 1) for nodes in groups if nodes]
+
+
+def put_first(reachable: list[NodeNumber], quorums: Sequence[Quorum], r: int) -> bool:
+    """Move the nodes that the quorums need to the front. Return whether the first r meet all."""
+    if _are_met(quorums, reachable[:r]):
+        return True
+    reachable.sort(key=lambda node: -sum(node in quorum.nodes for quorum in quorums))
+    return _are_met(quorums, reachable[:r])
+
+
+def _are_met(quorums: Sequence[Quorum], nodes: Sequence[NodeNumber]) -> bool:
+    return all(quorum.count(nodes) >= quorum.size for quorum in quorums)
+
+
+class StrictRead(ReadOp):
+    """The general form of a strict read."""
+
+    __slots__ = ("get",)
+
+    def require(self, get: StrictGet, quorums: Sequence[Quorum]) -> None:
+        """Set the read's request, and the quorums that it needs in addition to r."""
+        self.get, self.quorums, self._may_add_fallbacks = get, quorums, False
+        self._fixed_time_ms = get.time_ms
+
+    def _repair_ends_at(self, now: Instant) -> int:
+        return self.request.deadline_us
+
+    def _learn(self, record: Encoded) -> None:
+        before, decision = self.replies.merged, self._decision
+        super()._learn(record)
+        if {v.dot for v in self.replies.merged.versions} <= {v.dot for v in before.versions}:
+            return
+        # A write has overtaken the repair, and may be on one replica only. The repaired state is
+        # the result, unless an unproven replica may have put a long deleted version into it.
+        self.replies.merged, self._decision = before, decision
+        responses = self.replies.answered.values()
+        self.repair_failed |= any(each.status is not Status.DONE for each in responses)
+
+    def on_suspect(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
+        """Ask another node in place of a suspected one, or give up the repair of that node."""
+        if node in self._repairing:
+            self.on_unreachable(node, now, fx)
+        else:
+            super().on_suspect(node, now, fx)
+
+    def _finish(self, fx: Effects) -> None:
+        if self.repair_failed:
+            text = "the key's replicas differ, and their repair has failed"
+            self._fail_with(fx, ErrorCode.UNAVAILABLE, text, self.started_us)
+            return
+        merged = self.replies.merged
+        self.get.record = encode(self.request.key, merged) if merged.versions else b""
+        super()._finish(fx)
+
+
+class OptimisticStrictRead(OptimisticRead):
+    """A strict read whose first r replicas meet all of its quorums."""
+
+    __slots__ = ("get", "quorums")
+
+    general_form = StrictRead
+    get: StrictGet
+    quorums: Sequence[Quorum]
+
+    def result(self, last: ReplicaReadReply, cluster_key: bytes, wall_ms: int) -> GetResult | None:
+        """Return the result once the last response has arrived, or None if the replicas differ."""
+        # Only the first response is verified, and certain to include the value.
+        first = next(iter(self.replies.values()))[0] if self.replies else last
+        self.get.record = first.record
+        return super().result(last, cluster_key, self.get.time_ms)
+
+    def expanded(self, limits: Limits, own: NodeNumber) -> ReadOp:
+        """Return the general form of this read, in the same state."""
+        op = super().expanded(limits, own)
+        assert isinstance(op, StrictRead)
+        op.require(self.get, self.quorums)
+        return op
