@@ -1,37 +1,47 @@
-"""`kvnode config --check`: validates a cluster.toml as `kvnode serve` would, and starts nothing."""
+"""`kvnode config --check`: validates a cluster.toml as `kvnode serve` would, and starts nothing.
+
+It also looks for nodes that cannot run together. `serve` does not, because its options can override
+a node's address and data directory.
+"""
 
 from __future__ import annotations
 
+import os
 import sys
+from itertools import combinations
 from pathlib import Path
 
 from kvnode.cli import terminal
 from kvnode.cli.errors import CommandError
 from kvnode.lifecycle.serve import ServeOptions, check_node
 from kvnode.runtime.settings import config
-from kvnode.runtime.settings.toml import ServeError, is_loopback
+from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
 
 
 def check(file: Path, node: str | None, *, insecure: bool) -> int:
     """Validate the file for one node, or for all if `node` is None, and print its warnings."""
     settings = config.load(file)
-    names = [each.id for each in settings.nodes] if node is None else [node]
+    known = [each.id for each in settings.nodes]
+    names = known if node is None else [node]
     for name in names:
         try:
             check_node(ServeOptions(node=name, config=file, insecure=insecure), settings)
         except ServeError as error:
-            raise CommandError(f"{file}: node {name}: {error}") from error
+            where = f"{file}: node {name}: " if name in known else ""
+            raise CommandError(f"{where}{error}") from error
     _check_data_directories(file, [each for each in settings.nodes if each.id in names])
+    for first, second in combinations(settings.nodes, 2):
+        if first.id in names or second.id in names:
+            _check_pair(file, first, second)
     for warning in settings.warnings:
-        print(f"kvnode: warning: {warning}", file=sys.stderr)
+        _warn(warning)
     nodes = terminal.count(len(settings.nodes), "node")
     print(f"{file} is valid: {nodes}, {terminal.count(len(settings.keyspaces), 'keyspace')}")
     return 0
 
 
 def _check_data_directories(file: Path, nodes: list[config.NodeConfig]) -> None:
-    """Refuse a `data` path that leads through a file, or that two nodes of this machine share."""
-    users: dict[Path, str] = {}
+    """Refuse a `data` path that leads through a file."""
     for node in nodes:
         if node.data is None:
             continue
@@ -39,6 +49,31 @@ def _check_data_directories(file: Path, nodes: list[config.NodeConfig]) -> None:
         for path in (data, *data.parents):
             if (path.is_symlink() or path.exists()) and not path.is_dir():
                 raise CommandError(f"{file}: node {node.id}: {path} is not a directory")
-        is_local = is_loopback(node.address.rpartition(":")[0])
-        if is_local and (first := users.setdefault(data.resolve(), node.id)) != node.id:
-            raise CommandError(f"{file}: {first} and {node.id} share the data directory {data}")
+
+
+def _check_pair(file: Path, first: config.NodeConfig, second: config.NodeConfig) -> None:
+    """Refuse two loopback nodes that share a port or a data directory.
+
+    Any other host can stand for several containers, so a shared directory is only a warning there.
+    """
+    both = f"{file}: {first.id} and {second.id}"
+    hosts = {each.address.lower().rpartition(":")[0] for each in (first, second)}
+    is_local = all(map(is_loopback, hosts))
+    if is_local and (shared := _listen_addresses(first) & _listen_addresses(second)):
+        raise CommandError(f"{both} both listen on {min(shared)}")
+    data, other = (
+        os.path.realpath(file.parent / (each.data or each.id)) for each in (first, second)
+    )
+    if data == other and is_local:
+        raise CommandError(f"{both} share the data directory {data}")
+    if data == other and len(hosts) == 1:
+        _warn(f"{both} share the data directory {data}, unless they have separate file systems")
+
+
+def _listen_addresses(node: config.NodeConfig) -> set[str]:
+    address = node.address.lower().replace("localhost:", "127.0.0.1:")
+    return {address, http_address(address)}
+
+
+def _warn(text: str) -> None:
+    print(f"kvnode: warning: {text}", file=sys.stderr)

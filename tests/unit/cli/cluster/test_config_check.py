@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.runtime.settings import config
+
 N1 = '[[node]]\nid = "n1"\naddress = "127.0.0.1:7001"\n'
 N2 = '[[node]]\nid = "n2"\naddress = "127.0.0.1:7002"\n'
 REMOTE = N2.replace("127.0.0.1", "192.0.2.1")
@@ -56,7 +58,33 @@ def test_a_secured_cluster_is_valid_with_its_certificates(check, run, tmp_path):
 def test_insecure_and_node_mean_the_same_as_for_serve(check):
     assert check(N1 + REMOTE, "--insecure")[0] == 0
     assert check(N1 + REMOTE, "--node", "n1")[0] == 0
-    assert "has no node 'n9'" in check(N1, "--node", "n9")[2]
+
+
+def test_an_unknown_node_is_named_once(check, tmp_path):
+    complaint = f"kvnode: {tmp_path}/cluster.toml has no node 'n9'; it has n1\n"
+    assert check(N1, "--node", "n9") == (1, "", complaint)
+
+
+@pytest.mark.parametrize(
+    ("second", "reason"),
+    [
+        (f'{N2}data = "./n1/"', "share the data directory"),
+        (N2.replace("127.0.0.1:7002", "localhost:7001"), "both listen on 127.0.0.1:7001"),
+        (N2.replace("127.0.0.1:7002", "LOCALHOST:8001"), "both listen on 127.0.0.1:8001"),
+    ],
+)
+def test_colliding_nodes_fail_the_check_but_their_file_still_loads(second, reason, check):
+    for flags in ((), ("--node", "n2")):
+        status, _, complaints = check(N1 + second, *flags)
+        assert (status, reason in complaints) == (1, True)
+    assert len(config.parse(N1 + second).nodes) == 2
+
+
+@pytest.mark.parametrize(("host", "warns"), [("192.0.2.1", True), ("192.0.2.2", False)])
+def test_remote_nodes_with_one_data_path_are_warned_only_on_one_host(host, warns, check):
+    text = f'{N1.replace("127.0.0.1", host)}data = "d"\n{REMOTE}data = "d"'
+    status, _, complaints = check(text, "--insecure")
+    assert (status, "share the data directory" in complaints) == (0, warns)
 
 
 def test_a_warning_does_not_fail_the_check(check):
