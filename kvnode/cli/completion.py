@@ -5,16 +5,20 @@ The script is static, so pressing Tab never waits for Python to start.
 
 from __future__ import annotations
 
+import argparse
+import signal
 from pathlib import Path
 
 import shtab
 
 from kvnode import __version__
-from kvnode.cli.argument_types import Parser
+from kvnode.cli.argument_types import Parser, signal_number
 from kvnode.cli.arguments import CHANGE_WORDS, Arguments
 from kvnode.cli.commands import ALIASES, COMMANDS
 
 _FILE_METAVARS = ("F", "FILE")
+_DIRECTORY = {**shtab.DIRECTORY, "zsh": "_path_files -/"}
+"""shtab's own action for zsh falls back to files when no directory matches."""
 
 
 def completion(arguments: Arguments) -> int:
@@ -38,8 +42,18 @@ def _parser_tree() -> Parser:
         for flag in parser.get_default(CHANGE_WORDS) or ():
             parser.add_argument(flag, action="count")  # Each of several changes may have the flag.
         for action in parser._actions:  # noqa: SLF001 (argparse offers no other way to list them)
-            if action.metavar == "DIR":
-                vars(action)["complete"] = shtab.DIRECTORY
-            elif action.type is Path or action.metavar in _FILE_METAVARS:
-                vars(action)["complete"] = shtab.FILE
+            _set_candidates(action)
     return root
+
+
+def _set_candidates(action: argparse.Action) -> None:
+    """Give shtab the values to offer for an argument."""
+    if action.metavar == "DIR":
+        vars(action)["complete"] = _DIRECTORY
+    elif action.type is Path or action.metavar in _FILE_METAVARS:
+        vars(action)["complete"] = shtab.FILE
+    elif action.type is signal_number:
+        action.choices = [each.name.removeprefix("SIG") for each in signal.Signals]
+    elif not action.option_strings and not action.choices:
+        # Without the guard, zsh takes the start of an option for this positional argument.
+        vars(action)["complete"] = {"zsh": f"_guard '^-*' {action.dest}"}

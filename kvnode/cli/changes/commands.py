@@ -131,7 +131,7 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
         help="strict quorum: no fallback nodes",
     )
     parser.add_argument(
-        "--resolve", type=_one_of(RESOLVE), metavar="HOW",
+        "--resolve", type=_one_of(RESOLVE), choices=RESOLVE, metavar="HOW",
         help=f"which concurrent version wins: {', '.join(RESOLVE)}",
     )  # fmt: skip
     parser.add_argument(
@@ -139,7 +139,7 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
         help="the default TTL, for values written without one; 0 means no expiry",
     )  # fmt: skip
     parser.add_argument(
-        "--durability", type=_one_of(DURABILITY), metavar="HOW",
+        "--durability", type=_one_of(DURABILITY), choices=DURABILITY, metavar="HOW",
         help=f"when writes are synced to disk: {', '.join(DURABILITY)}",
     )  # fmt: skip
     either = parser.add_mutually_exclusive_group()

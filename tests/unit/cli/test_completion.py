@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 
@@ -10,19 +11,40 @@ import pytest
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    ("typed", "completed"),
-    [
-        ("dem", "demo"),
-        ("keyspace cr", "create"),
-        ("get --expl", "--explain"),
-        ("rm --keys", "--keyspace"),
-        ("add --wei", "--weight"),
-        ("serve --log j", "json"),
-        ("config --check cl", "cluster.toml"),
-        ("import cl", "cluster.toml"),
-    ],
-)
+COMPLETIONS = [
+    ("dem", "demo"),
+    ("keyspace cr", "create"),
+    ("get --expl", "--explain"),
+    ("rm --keys", "--keyspace"),
+    ("add --wei", "--weight"),
+    ("serve --log j", "json"),
+    ("config --check cl", "cluster.toml"),
+    ("import cl", "cluster.toml"),
+    ("put k --tt", "--ttl"),
+    ("keyspace create x --resolve s", "siblings"),
+    ("keyspace alter x --durability p", "periodic"),
+    ("kill n1 --signal TE", "TERM"),
+]
+TYPE_INTO_ZSH = r"""
+    zmodload zsh/zpty
+    zpty shell TERM=dumb zsh -f
+    zpty -w shell 'source ./setup'
+    zpty -r shell output '*ready>*'
+    for typed; do
+        zpty -wn shell "kvnode $typed"$'\t\C-t'
+        zpty -r shell output '*<<*>>*'
+        print -r -- $output
+    done
+    zpty -d shell
+"""
+ZSH_SETUP = """
+    autoload compinit; compinit -uD; eval "$(<script)"
+    show() { print -r "<<$BUFFER>>"; BUFFER= }
+    zle -N show; bindkey -e; bindkey '^T' show; PS1='ready>'
+"""
+
+
+@pytest.mark.parametrize(("typed", "completed"), COMPLETIONS)
 def test_bash_completes_commands_options_choices_and_files(typed, completed, run, tmp_path):
     (tmp_path / "cluster.toml").touch()
     script = f"""{run("completion", "bash")[1]}
@@ -35,11 +57,15 @@ def test_bash_completes_commands_options_choices_and_files(typed, completed, run
 
 
 @pytest.mark.skipif(not shutil.which("zsh"), reason="zsh is not installed")
-def test_zsh_registers_the_completion_function(run, tmp_path):
+def test_zsh_completes_commands_options_choices_and_paths(run, tmp_path):
     (tmp_path / "script").write_text(run("completion", "zsh")[1])
-    typed = 'autoload compinit; compinit -uD; eval "$(<script)"; '
-    typed += "$precmd_functions; echo $_comps[kvnode]"  # A prompt would run the hook.
-    assert subprocess.check_output(["zsh", "-fc", typed], cwd=tmp_path) == b"_shtab_kvnode\n"
+    (tmp_path / "setup").write_text(ZSH_SETUP)
+    (tmp_path / "cluster.toml").touch()
+    (tmp_path / "nodes").mkdir()
+    expected = dict(COMPLETIONS) | {"up --data cl": "cl", "up --data no": "nodes/"}
+    command = ["zsh", "-fc", TYPE_INTO_ZSH, "zsh", *expected]
+    printed = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=40)
+    assert re.findall(r"(\S+) ?>>", printed) == list(expected.values())
 
 
 def test_an_unknown_shell_is_wrong_usage(run):
