@@ -47,7 +47,8 @@ def up(arguments: Arguments) -> int:
             return FAILED
         # Read the pids before printing them, so that a node killed right afterwards is reported.
         known = cluster.pids()
-        _show_nodes(cluster, arguments, known)
+        _show_nodes(cluster, known)
+        print("\n" + _what_next(cluster, arguments, list(failed)), flush=True)
         return (FAILED if failed else 0) if arguments.detach else _watch(cluster, known)
     except KeyboardInterrupt:
         if not _stop(cluster, missing if arguments.detach else None) or cluster.living():
@@ -315,7 +316,7 @@ def _live(cluster: LocalCluster, names: Sequence[str]) -> Iterator[ShowState]:
         yield show_state
 
 
-def _show_nodes(cluster: LocalCluster, arguments: Arguments, pids: dict[str, int | None]) -> None:
+def _show_nodes(cluster: LocalCluster, pids: dict[str, int | None]) -> None:
     rows = [
         [node.id, node.address, node.metrics,
          str(pids[node.id] or "-"), _from_here(node.folder)]
@@ -324,8 +325,6 @@ def _show_nodes(cluster: LocalCluster, arguments: Arguments, pids: dict[str, int
     print()
     columns = ("node", "address", "metrics", "pid", "data and log")
     terminal.table(columns, rows, right="pid", spare="metrics,pid")
-    print("\n" + _what_next(cluster, arguments))
-    sys.stdout.flush()
 
 
 def _from_here(path: Path) -> str:
@@ -333,12 +332,29 @@ def _from_here(path: Path) -> str:
     return str(path.relative_to(here) if path.is_relative_to(here) else path)
 
 
-def _what_next(cluster: LocalCluster, arguments: Arguments) -> str:
+def _what_next(cluster: LocalCluster, arguments: Arguments, failed: Sequence[str]) -> str:
+    if failed:
+        tips = [
+            (_runnable_command("status", arguments), "show the nodes"),
+            (
+                _runnable_command("up --detach", arguments),
+                "try again after fixing the errors above",
+            ),
+        ]
+    else:
+        tips = _first_steps(cluster, arguments)
+    stop = _runnable_command("down", arguments) if arguments.detach else "Ctrl-C"
+    tips.append((stop, "stop all nodes"))
+    width = max(len(tip) for tip, _ in tips)
+    return "Next:\n" + "\n".join(f"  {tip:<{width}}   {why}" for tip, why in tips)
+
+
+def _first_steps(cluster: LocalCluster, arguments: Arguments) -> list[tuple[str, str]]:
     first, last = next(iter(cluster.nodes.values())), next(reversed(cluster.nodes))
     death = (_runnable_command(f"kill {last}", arguments), "then read it again")
     tls = "" if cluster.certs is None else f', tls="{_from_here(cluster.certs)}"'
     scheme = "redis" if cluster.certs is None else "rediss"
-    tips = [
+    return [
         (_runnable_command("put hello world", arguments), "store a value"),
         (_runnable_command("get hello", arguments), "read it back"),
         *([death] if _tolerates_one_failure(cluster) else []),
@@ -346,10 +362,7 @@ def _what_next(cluster: LocalCluster, arguments: Arguments) -> str:
         (first.metrics.removesuffix("metrics"), "open the web UI"),
         (f'kvclient.Client("{cluster.addresses[0]}"{tls})', "connect from Python"),
         (f"{scheme}://{cluster.addresses[0]}", "connect a Redis client"),
-        (_runnable_command("down", arguments) if arguments.detach else "Ctrl-C", "stop all nodes"),
     ]
-    width = max(len(tip) for tip, _ in tips)
-    return "Next:\n" + "\n".join(f"  {tip:<{width}}   {why}" for tip, why in tips)
 
 
 def _tolerates_one_failure(cluster: LocalCluster) -> bool:

@@ -179,8 +179,9 @@ def test_up_reports_a_node_that_fails_and_keeps_the_others_running(
 ) -> None:
     (data / "n2").mkdir(parents=True)
     (data / "n2" / "refuse").touch()
-    status, _, output = run(*up, "--nodes", "3")
+    status, out, output = run(*up, "--nodes", "3")
     assert (status, output) == (1, "kvnode: n2 died: the disk is not mine\n")
+    assert re.findall(r"kvnode (\w+)", out.partition("Next:")[2]) == ["status", "up", "down"]
     assert LocalCluster.open(data).running() == ("n1", "n3")
 
 
@@ -470,5 +471,5 @@ def test_up_uses_the_certificates_next_to_the_configuration(run, data, base_port
     assert (cluster.certs / "n1.crt").samefile(home / "certs" / "n1.crt")
     assert run("certs", "--data", data, "--user", "ada")[0] == 0
     assert (home / "certs" / "ada.crt").exists()
-    tips = program._what_next(cluster, SimpleNamespace(data=data, detach=True))
+    tips = program._what_next(cluster, SimpleNamespace(data=data, detach=True), failed=[])
     assert f"  rediss://127.0.0.1:{base_port}  " in tips
