@@ -51,7 +51,7 @@ def parse_query(text: str) -> Query:
 def preview(data: bytes) -> str:
     """Return the start of some bytes as one line of text."""
     rest = f"… ({count(len(data), 'byte')})" if len(data) > _PREVIEW_BYTES else ""
-    return printable(data[:_PREVIEW_BYTES]) + rest
+    return printable(data[:_PREVIEW_BYTES], is_cut=bool(rest)) + rest
 
 
 def stored_preview(stored: bytes) -> str:

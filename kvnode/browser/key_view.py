@@ -64,7 +64,7 @@ def _value(session: Session, query: Query, stored: bytes) -> Steps[Json]:
     return {
         "size": size,
         "parts": 0 if isinstance(value, bytes) else value.count,
-        "text": printable(start, keep="\n\t"),
+        "text": printable(start, keep="\n\t", is_cut=len(start) < size),
         "hex": start.hex(),
     }
 

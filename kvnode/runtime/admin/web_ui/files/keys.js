@@ -4,6 +4,7 @@
 const LISTS = { keys: "Keys", collections: "Collections", conflicts: "Conflicts" };
 const ANSWERS = { record: ["good", "has a record"], hint: ["good", "has a hint"], absent: ["warn", "has no record"] };
 const NO_VALUE = "–";
+const NAME_END_LENGTH = 48;
 const main = document.querySelector("main");
 const byId = (id) => document.getElementById(id);
 
@@ -31,6 +32,17 @@ const encoded = (fields) => new URLSearchParams(Object.entries(fields).filter(([
 const address = (fields) => `#${encoded({ keyspace: query.keyspace, ...fields })}`;
 const link = (fields, ...children) => element("a", { href: address(fields) }, ...children);
 const instant = (ms) => new Date(ms).toJSON()?.replace("T", " ").replace("Z", " UTC") ?? "the far future";
+
+// Spaces at either end of a name would be invisible, so they are shown as escapes.
+const spelled = (name) => name.replace(/^ +| +$/g, (spaces) => "\\x20".repeat(spaces.length));
+
+// Drops the middle of a long name, without splitting a character or an escape.
+function shortName(name) {
+  const units = spelled(name).match(/\\x..|\\\\|./gsu) ?? [];
+  const excess = units.length - 2 * NAME_END_LENGTH;
+  if (excess > 1) units.splice(NAME_END_LENGTH, excess, "…");
+  return data(units.join(""));
+}
 
 function duration(ms) {
   const [size, unit] = [[864e5, "day"], [36e5, "hour"], [6e4, "minute"]].find(([each]) => ms >= 2 * each) ?? [1e3, "second"];
@@ -75,8 +87,8 @@ function pager(cursor) {
 function namesPage({ rows, cursor }) {
   const { view, collection, prefix } = query;
   const target = (key) => (view === "keys" ? { view: "key", collection, key } : { view: "keys", collection: key });
-  const title = [...(collection ? ["Entries of ", data(collection)] : [LISTS[view]]), ...(prefix ? [" that begin with ", data(prefix)] : [])];
-  const cells = rows.map((row) => [link(target(row.key), data(row.key)), row.type, row.partition, row.replicas.join(", ")]);
+  const title = [...(collection ? ["Entries of ", shortName(collection)] : [LISTS[view]]), ...(prefix ? [" that begin with ", shortName(prefix)] : [])];
+  const cells = rows.map((row) => [link(target(row.key), shortName(row.key)), row.type, row.partition, row.replicas.join(", ")]);
   return [card(
     { id: "list", title, tools: pager(cursor) },
     table(["Name", "Type", "Partition", "Replicas"], cells, `No ${query.cursor ? "more " : ""}${view} were found.`),
@@ -86,7 +98,7 @@ function namesPage({ rows, cursor }) {
 
 function conflictsPage({ rows, cursor }, node) {
   const cells = rows.map(({ key, collection, settled_ms, rule, losers }) => [
-    [link({ view: "key", collection, key }, data(key)), ...(collection ? [" in ", data(collection)] : [])],
+    [link({ view: "key", collection, key }, shortName(key)), ...(collection ? [" in ", shortName(collection)] : [])],
     settled_ms ? toned("good", `settled ${instant(settled_ms)}`) : toned("warn", "open"),
     losers.map((each) => element("p", {}, data(each))),
     rule || NO_VALUE,
@@ -167,8 +179,8 @@ function summaryCard({ type, value, members, expires_ms, ttl_ms }) {
   if (members) terms.Size = (members.columns.length ? "" : "about ") + count(members.total, "member");
   if (type !== "absent") terms.TTL = expires_ms ? [duration(ttl_ms), element("small", {}, ` until ${instant(expires_ms)}`)] : "no expiry";
   terms.Keyspace = link({}, keyspace);
-  if (collection) terms.Collection = link({ collection }, data(collection));
-  return element("section", { class: "card" }, element("h1", {}, data(key)), facts({ id: "facts" }, terms));
+  if (collection) terms.Collection = link({ collection }, shortName(collection));
+  return element("section", { class: "card" }, element("h1", {}, data(spelled(key))), facts({ id: "facts" }, terms));
 }
 
 function ringCard({ token, partition, partitions, replicas }) {
@@ -242,7 +254,7 @@ function renderSearch({ node, user, keyspaces }, prefixes) {
   const current = query.collection ? "collections" : query.view === "key" ? "keys" : query.view;
   const views = Object.keys(LISTS).filter((view) => view !== "conflicts" || !prefixes[0]);
   byId("views").replaceChildren(...views.map((view) => element("a", { href: address({ view }), "aria-current": view === current }, LISTS[view])));
-  const permitted = prefixes.map((prefix) => link({ view: current, prefix }, data(prefix)));
+  const permitted = prefixes.map((prefix) => link({ view: current, prefix }, shortName(prefix)));
   byId("rights").replaceChildren(...(prefixes[0] ? ["You may read the names that begin with", ...permitted] : []));
   byId("search").hidden = false;
 }
@@ -287,7 +299,11 @@ byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
   go({ view: query.view === "collections" ? query.view : "keys", collection: query.collection, prefix: byId("prefix").value });
 });
-byId("open").addEventListener("click", () => go({ view: "key", collection: query.collection, key: byId("prefix").value }));
+byId("open").addEventListener("click", () => {
+  const key = byId("prefix").value;
+  if (key) go({ view: "key", collection: query.collection, key });
+  else byId("prefix").focus();
+});
 byId("keyspace").addEventListener("change", ({ target }) => go({ keyspace: target.value, view: query.view in LISTS ? query.view : "keys" }));
 addEventListener("popstate", render);
 render();

@@ -2,6 +2,7 @@
 
 from itertools import product
 
+from kvnode.browser.documents import preview
 from kvnode.runtime.admin.web_ui.key_text import escape, unescape
 
 
@@ -14,3 +15,8 @@ def test_every_key_has_a_printable_text_that_names_only_that_key():
 
 def test_a_backslash_that_begins_no_escape_stands_for_itself():
     assert unescape(r"App\User\x4") == rb"App\User\x4"
+
+
+def test_a_preview_drops_a_character_that_it_splits_but_shows_invalid_bytes():
+    assert preview("€".encode() * 100) == "€" * 85 + "… (300 bytes)"
+    assert preview(b"a\xe2\x82") == r"a\xe2\x82"

@@ -1,0 +1,56 @@
+"""Tests of the web UI's files in headless Chromium, with canned responses in place of a node."""
+
+from __future__ import annotations
+
+import json
+import threading
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib.resources import files
+from shutil import copytree
+
+import pytest
+
+from tests.support.clients.browser import BROWSER, Browser
+
+FILES = files("kvnode.runtime.admin.web_ui") / "files"
+SHOWN = {
+    "  a b ": r"\x20\x20a b\x20",
+    "😀" * 1000 + r"\xff" * 96: "😀" * 48 + "…" + r"\xff" * 48,
+}
+
+
+@pytest.fixture
+def site(tmp_path):
+    """The URL of a server whose keys.json always lists the keys of `SHOWN`."""
+    folder = copytree(FILES, tmp_path / "site")
+    rows = [{"key": key, "type": "value", "partition": 0, "replicas": []} for key in SHOWN]
+    document = {"keyspaces": [{"name": "default"}], "rows": rows}
+    (folder / "keys.json").write_text(json.dumps(document))
+    handler = partial(SimpleHTTPRequestHandler, directory=folder)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+        thread.join()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(BROWSER is None, reason="Chromium is not installed (Debian: chromium)")
+def test_odd_names_are_legible_in_a_list_and_an_empty_name_is_not_opened(site):
+    with Browser() as browser:
+        browser.show(f"{site}/keys.html")
+        browser.until("document.querySelector('#list')")
+        key_and_text = "(a) => [new URLSearchParams(a.hash).get('key'), a.text]"
+        links = browser.run(f"[...document.querySelectorAll('#list td a')].map({key_and_text})")
+        assert dict(links) == SHOWN
+        browser.run("document.querySelector('#open').click()")
+        assert browser.run("[location.hash, document.activeElement.id]") == ["", "prefix"]
+        assert browser.errors == []
+
+
+def test_the_overview_labels_its_counts_as_records():
+    page = (FILES / "index.html").read_text(encoding="utf-8")
+    assert "<dt>Records (estimate)</dt>" in page
+    assert ">Records</th>" in page
