@@ -34,7 +34,7 @@ def changes_request(
     wait: float,
 ) -> pb.ChangesRequest:
     """Check the arguments of `changes`, and return its request."""
-    if not isinstance(shard, tuple | list) or [*map(type, shard)] != [int, int]:
+    if type(shard) not in (tuple, list) or [*map(type, shard)] != [int, int]:
         raise TypeError(f"shard must be a pair of ints, such as (0, 4), got {shard!r}")
     if not 0 <= shard[0] < shard[1] <= _UINT32_MAX:
         raise InvalidRequest(f"shard (i, m) needs 0 <= i < m <= partitions, got {shard!r}")

@@ -86,6 +86,8 @@ def node_metrics(
     )
     yield from _conditional_metrics(node.coordinator.conditional.stats)
     yield from _feed_metrics(clients.feeds)
+    journal_bytes = node.replica.journal.size
+    yield "gauge", "feed_journal_bytes", "Size of the change feed's journal.", journal_bytes
     yield "counter", "turns", "Iterations of the node's event processing loop.", pump.turns
     yield "counter", "events", "Events handled by the node's event processing loop.", pump.events
     yield "counter", "writes", "Write batches submitted to the store.", engine.written

@@ -35,7 +35,8 @@ async def encode_changes(page: ChangesResult, wire_id: int = 0) -> bytes:
 
 def _fill(message: kv_pb2.KeyChange, change: KeyChange) -> None:
     _, name, entry = decode_key(change.key)
-    if change.key_type is not None:
+    if change.kind is ChangeKind.CHANGED:
+        assert change.key_type is not None
         message.kind, message.key, message.type = kv_pb2.KEY_CHANGED, name, change.key_type.word
         return
     message.key, state = entry or name, change.state

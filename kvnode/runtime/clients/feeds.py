@@ -116,7 +116,8 @@ class FeedService:
 
     async def _run(self, request: FeedRequest, principal: Principal) -> ChangesResult | Failure:
         valid = self._validate(request)
-        call = self._calls[valid.id] = asyncio.get_running_loop().create_future()
+        self._calls[valid.id] = asyncio.get_running_loop().create_future()
+        call = self._calls[valid.id]
         self._submit(ClientChanges(_SESSION, valid))
         try:
             if not principal.is_unrestricted:

@@ -7,8 +7,11 @@ cluster. The README and the tutorial are typed by test_readme.py.
 
 from __future__ import annotations
 
+import signal
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -28,6 +31,7 @@ SCRIPT_PAGES = [
     "start/data-model.md",
     "start/from-redis-or-cassandra.md",
     "use/conditional-writes.md",
+    "use/change-feed.md",
     "use/client.md",
     "redis/README.md",
     "redis/scripts.md",
@@ -41,6 +45,12 @@ import sys, pytest
 from tests.support.processes.forkserver import forking
 with forking():
     sys.exit(pytest.main(["--disable-plugin-autoload", "-p", "no:cacheprovider", sys.argv[1]]))
+"""
+CRASHING_PROJECTION = """
+import os, signal, sqlite3, sys
+sql = sqlite3.connect(sys.argv[2])
+sql.set_trace_callback(lambda text: "INTO pos" in text and os.kill(os.getpid(), signal.SIGKILL))
+project(kvclient.Client(sys.argv[1]).keyspace("ledger").as_json(), sql)
 """
 
 
@@ -100,6 +110,22 @@ def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
         check=False,
     )
     assert result.returncode == 0, result.stdout[-6_000:] + result.stderr[-2_000:]
+
+
+def test_the_read_model_survives_a_crash_in_the_middle_of_a_page(trio, tmp_path):
+    texts = [each.text for each, _ in python_blocks("use/change-feed.md") if "\ndef " in each.text]
+    code, names, file = "\n".join(["import kvclient", *texts]), {}, str(tmp_path / "balances.db")
+    exec(code, names)
+    with trio.client() as db, closing(sqlite3.connect(file)) as sql:
+        db.create_keyspace("ledger", feed=600)
+        bank = db.keyspace("ledger").as_json()
+        names["book"](bank, "account:ada", 1)
+        assert names["project"](bank, sql) == {"account:ada": 1}
+        for amount in (10, 100, 1_000):
+            names["book"](bank, "account:ada", amount)
+        command = [sys.executable, "-c", code + CRASHING_PROJECTION, trio.seeds, file]
+        assert subprocess.call(command, env=environment(), timeout=60) == -signal.SIGKILL
+        assert names["project"](bank, sql) == {"account:ada": 1_111}
 
 
 def test_example_fault_schedule_is_valid():

@@ -7,6 +7,7 @@ import random
 import socket
 import subprocess
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -17,7 +18,7 @@ from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
 from kvproto.parts import Card
 from tests.support.clients.callers import CLUSTER, KV, PASSWORD, Caller, client_of, large_value
-from tests.support.processes.nodes import wait_for_topology
+from tests.support.processes.nodes import until, wait_for_topology
 from tests.support.processes.releases import RELEASES, TODAY, unpack
 
 pytestmark = pytest.mark.slow
@@ -308,3 +309,24 @@ def test_the_client_reports_a_denial_as_one_while_a_node_is_away(secured, fault,
         finally:
             getattr(secured, cure)("n1")
             secured.wait_linked()
+
+
+# ---- the change feed ----------------------------------------------------------------------------
+
+
+def test_a_revoked_right_ends_a_waiting_call_of_the_change_feed(secured):
+    with secured.client(timeout=30) as db, ThreadPoolExecutor() as pool:
+        db.create_keyspace("news", feed=600)
+        db.create_user("eve", password=PASSWORD, rights=[Right("read", "news", "eve:")])
+        wait_for_topology(db)
+        with client_of(secured, "eve") as eve:
+            news = eve.keyspace("news")
+            for denied in (news.changes, partial(eve.alter_keyspace, "news", feed=0)):
+                with pytest.raises(kvclient.PermissionDenied):
+                    denied()
+            cursor = news.changes(prefix="eve:").cursor
+            waiting = pool.submit(news.changes, cursor, prefix="eve:", wait=60)
+            until(lambda: any(secured.metric(name, "feed_calls") for name in secured.ids))
+            db.alter_user("eve", rights=[Right("read", "news", "other:")])
+            with pytest.raises(kvclient.PermissionDenied):
+                waiting.result(20)

@@ -234,6 +234,8 @@ class Requests:
             "Conditional": self._conditional,
             "List": self._list,
             "Lists": self._list,
+            "Changes": self._changes,
+            "ChangePages": self._changes,
             "Restore": self._restore,
             "Pipeline": self._pipeline,
             "Commands": self._commands,
@@ -322,6 +324,12 @@ class Requests:
         key = item.collection or item.key
         is_allowed = self._model.may("read", item.keyspace, b"" if item.is_part else key)
         return Call(pb.WhyNotReapedRequest(keyspace=item.keyspace, key=key), is_allowed)
+
+    def _changes(self) -> Call:
+        own = [prefix for _, _, prefix in self._model.rights]
+        keyspace, prefix = self._item().keyspace, self._rng.choice((*RIGHT_PREFIXES, *own, *own))
+        request = pb.ChangesRequest(keyspace=keyspace, prefix=prefix, snapshot=True, limit=20)
+        return Call(request, self._model.may("read", keyspace, prefix))
 
     def _list(self) -> Call:
         rng, item = self._rng, self._item()
@@ -471,6 +479,10 @@ def check_call(world: World, model: Model, caller: Caller, path: str, call: Call
             page = reply.parsed(pb.ListResponse)
             is_denied = page.failure.code == pb.PERMISSION_DENIED
             cursor = call.request.cursor = page.next
+        elif reply.code == "OK" and isinstance(call.request, pb.ChangesRequest):
+            page = reply.parsed(pb.ChangesResponse)
+            is_denied = page.failure.code == pb.PERMISSION_DENIED
+            cursor = call.request.cursor = page.cursor
         elif reply.code == "OK" and isinstance(call.request, pb.CommandsRequest):
             is_denied = reply.parsed(pb.CommandsResponse).replies[0].error.code == "NOPERM"
         elif reply.code == "OK" and isinstance(call.request, pb.ListConflictsRequest):
@@ -844,7 +856,8 @@ def grant_random_rights(db: Any, rng: random.Random, *also: tuple[str, str, byte
 def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
     rng = random.Random(seeds.derive(seeds.run_seed(), "rights"))
     with secured.client(timeout=30) as db:
-        db.create_keyspace("other")
+        db.create_keyspace("other", feed=600)
+        db.alter_keyspace("default", feed=600)
         db.create_user("root", password=PASSWORD, rights=["admin"])
         db.create_user("user", password=PASSWORD)
         wait_for_topology(db)
