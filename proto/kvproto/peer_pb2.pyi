@@ -514,12 +514,15 @@ class Publication(_message.Message):
     CHANNEL_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     SHARDED_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The publisher's keyspace, in which a subscriber needs the right to read the channel."""
     channel: _builtins.bytes
     message: _builtins.bytes
     sharded: _builtins.bool
     """Published by SPUBLISH."""
+    key: _builtins.bytes
+    """The key of a keyspace notification. A subscriber needs the right to it instead of the channel."""
     def __init__(
         self,
         *,
@@ -527,10 +530,11 @@ class Publication(_message.Message):
         channel: _builtins.bytes = ...,
         message: _builtins.bytes = ...,
         sharded: _builtins.bool = ...,
+        key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["channel", b"channel", "keyspace", b"keyspace", "message", b"message", "sharded", b"sharded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["channel", b"channel", "key", b"key", "keyspace", b"keyspace", "message", b"message", "sharded", b"sharded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -97,6 +97,8 @@ class Topology:
     a newer version may have added fields (kvnode.runtime.topology_codec).
     """
 
+    has_notifications: bool = field(init=False, repr=False, compare=False)
+    """Whether a keyspace has notification flags. Every Redis command reads this."""
     _by_id: dict[str, Member] = field(init=False, repr=False, compare=False)
     _by_number: dict[int, Member] = field(init=False, repr=False, compare=False)
     _by_user: dict[str, User] = field(init=False, repr=False, compare=False)
@@ -112,6 +114,7 @@ class Topology:
             # The class is frozen, and only this method sets the indexes.
             object.__setattr__(self, name, value)
 
+        keep("has_notifications", any(each.notify_keyspace_events for each in self.keyspaces))
         keep("_by_id", {member.id: member for member in self.members})
         keep("_by_number", {member.number: member for member in self.members})
         keep("_by_user", users_by_name(self.users))

@@ -2,6 +2,7 @@
 
 Channels are shared by all keyspaces, as they are by Redis's databases. A message nevertheless
 carries its publisher's keyspace, because its channel is checked like a key in that keyspace.
+For a keyspace notification, the key that it concerns is checked instead.
 
 Invariants:
 - A subscriber gets a message only if it may read the channel at the time of delivery. A pattern
@@ -13,11 +14,12 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from enum import IntEnum
 from typing import Final, Protocol
 
 from kvnode.core.users.rights import Role
+from kvnode.redis.cluster.event_channels import CHANNEL_PREFIX
 from kvnode.redis.protocol.patterns import Pattern, wildcard_part
 from kvnode.redis.protocol.replies import CommandError, Push, encode
 from kvnode.runtime.clients.requests import Caller
@@ -84,10 +86,14 @@ class Broker:
         wildcard_bytes: The total length of the patterns, each from its first wildcard on.
         delivered: The number of messages that were written to subscribers.
         disconnected: The number of subscribers that were disconnected for being too slow.
+        event_names: The subscribed channels and patterns that may get keyspace notifications.
+        on_event_subscription: Is called when the first of those is added.
     """
 
     def __init__(self) -> None:
         self.subscriptions = self.wildcard_bytes = self.delivered = self.disconnected = 0
+        self.event_names: set[tuple[Kind, bytes]] = set()
+        self.on_event_subscription: Callable[[], None] = lambda: None
         # Dictionaries without values serve as ordered sets.
         self._subscribers: list[dict[bytes, dict[Subscriber, None]]] = [{} for _ in Kind]
         self._names: dict[Subscriber, list[dict[bytes, None]]] = {}
@@ -155,6 +161,11 @@ class Broker:
         self._names[subscriber][kind][name] = None
         self._subscribers[kind].setdefault(name, {})[subscriber] = None
         self.subscriptions += 1
+        prefix = name if compiled is None else compiled.prefix
+        if CHANNEL_PREFIX.startswith(prefix[: len(CHANNEL_PREFIX)]):
+            self.event_names.add((kind, name))
+            if len(self.event_names) == 1:
+                self.on_event_subscription()
 
     def unsubscribe(self, subscriber: Subscriber, kind: Kind, name: bytes) -> None:
         """End a subscription, if it exists."""
@@ -164,6 +175,7 @@ class Broker:
         del self._names[subscriber][kind][name], self._subscribers[kind][name][subscriber]
         if not self._subscribers[kind][name]:
             del self._subscribers[kind][name]
+            self.event_names.discard((kind, name))
             if kind is Kind.PATTERN:
                 del self._matchers[name]
                 self.wildcard_bytes -= len(wildcard_part(name))
@@ -179,7 +191,12 @@ class Broker:
                     self.unsubscribe(subscriber, kind, name)
 
     def publish_locally(
-        self, channel: bytes, message: bytes, keyspace: str | None = None, kind: Kind = Kind.CHANNEL
+        self,
+        channel: bytes,
+        message: bytes,
+        keyspace: str | None = None,
+        kind: Kind = Kind.CHANNEL,
+        key: bytes = b"",
     ) -> int:
         """Send a message to the subscribers on this node only.
 
@@ -189,6 +206,7 @@ class Broker:
             keyspace: The keyspace in which a subscriber must have the right to read the channel.
                 None marks an announcement of the node itself, which every subscriber may read.
             kind: CHANNEL, or SHARD_CHANNEL for a message of SPUBLISH, which no pattern matches.
+            key: The key of a keyspace notification, which is checked instead of the channel.
 
         Returns:
             The number of subscriptions that got the message.
@@ -196,7 +214,7 @@ class Broker:
         count = 0
         if subscribers := self._subscribers[kind].get(channel):
             push = Push((_MESSAGE_TYPES[kind], channel, message))
-            count += self._deliver(push, subscribers, channel, keyspace)
+            count += self._deliver(push, subscribers, key or channel, keyspace)
         if kind is Kind.CHANNEL and self._matchers:
             for pattern in [
                 pattern
@@ -206,12 +224,12 @@ class Broker:
                 # An earlier delivery may have disconnected the pattern's last subscriber.
                 subscribers = self._subscribers[Kind.PATTERN].get(pattern, {})
                 push = Push((b"pmessage", pattern, channel, message))
-                count += self._deliver(push, subscribers, channel, keyspace)
+                count += self._deliver(push, subscribers, key or channel, keyspace)
         self.delivered += count
         return count
 
     def _deliver(
-        self, push: Push, subscribers: Iterable[Subscriber], channel: bytes, keyspace: str | None
+        self, push: Push, subscribers: Iterable[Subscriber], key: bytes, keyspace: str | None
     ) -> int:
         encodings: dict[int, bytes] = {}
         count = 0
@@ -220,7 +238,7 @@ class Broker:
             if not subscriber.is_subscribed or not (
                 keyspace is None
                 or principal.is_unrestricted
-                or principal.may(Role.READ, keyspace, channel)
+                or principal.may(Role.READ, keyspace, key)
             ):
                 continue
             if (data := encodings.get(subscriber.protocol)) is None:

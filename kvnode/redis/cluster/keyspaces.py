@@ -1,4 +1,4 @@
-"""Creates and flushes keyspaces for Redis commands, by proposing topology changes.
+"""Creates, alters and flushes keyspaces for Redis commands, by proposing topology changes.
 
 Invariants:
 - A flush succeeds only once every reachable member has its epoch. A client can therefore go on with
@@ -22,6 +22,7 @@ from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.ring.changes import (
     DEFAULT_KEYSPACE,
     FLUSH_ID_PREFIX,
+    AlterKeyspace,
     Change,
     CreateKeyspace,
     FlushKeyspaces,
@@ -103,10 +104,25 @@ class KeyspaceChanges:
             change = CreateKeyspace(
                 name, {each: getattr(default, each) for each in KEYSPACE_SETTINGS}
             )
-            outcome = await self._propose(os.urandom(16), change, ends_at)
+            outcome = await self._propose(os.urandom(16), (change,), ends_at)
         if not self._has(name):
             raise _error(f"cannot create keyspace {name}", outcome)
         return outcome.result is ProposalResult.MADE
+
+    async def set_notifications(self, names: list[str], flags: str) -> int:
+        """Set the notification flags of keyspaces, and return the epoch of that change.
+
+        Raises:
+            CommandError: The change was not made, or is not confirmed.
+        """
+        changes = tuple(AlterKeyspace(name, {"notify_keyspace_events": flags}) for name in names)
+        ends_at = _agreement_deadline()
+        async with self._proposing:
+            outcome = await self._propose(os.urandom(16), changes, ends_at)
+        if outcome.result is not ProposalResult.MADE:
+            raise _error("cannot set notify-keyspace-events", outcome)
+        await self._confirm(outcome.epoch, "change", "the old flags may still apply")
+        return outcome.epoch
 
     async def flush(self, names: tuple[str, ...]) -> int:
         """Empty those of these keyspaces that exist, and return the epoch of that change.
@@ -121,18 +137,22 @@ class KeyspaceChanges:
         outcome = await self._waiting[change]
         if outcome.result is not ProposalResult.MADE:
             raise _error("cannot flush", outcome)
-        if not await _until(lambda: not self._behind(outcome.epoch), _SPREADING_S):
+        await self._confirm(outcome.epoch, "flush", "clients may still see the old data")
+        return outcome.epoch
+
+    async def _confirm(self, epoch: int, action: str, consequence: str) -> None:
+        """Wait until every reachable member has an epoch, or raise CommandError."""
+        if not await _until(lambda: not self._behind(epoch), _SPREADING_S):
             raise CommandError(
-                f"the flush was made in epoch {outcome.epoch}, but is not confirmed by "
-                f"{listed(self._behind(outcome.epoch))}, where clients may still see the old data",
+                f"the {action} was made in epoch {epoch}, but is not confirmed by "
+                f"{listed(self._behind(epoch))}, where {consequence}",
                 "UNCERTAIN",
             )
-        return outcome.epoch
 
     async def _flush(self, change: FlushKeyspaces, ends_at: Instant) -> ProposalOutcome:
         async with self._proposing:
             del self._waiting[change]
-            return await self._propose(FLUSH_ID_PREFIX + os.urandom(8), change, ends_at)
+            return await self._propose(FLUSH_ID_PREFIX + os.urandom(8), (change,), ends_at)
 
     async def _require_support(self) -> None:
         levels, feature = self._node.peer_levels, FeatureLevel.FLUSHES
@@ -146,7 +166,9 @@ class KeyspaceChanges:
                 f"which is missing for {listed(unconfirmed())}: upgrade and start all nodes"
             )
 
-    async def _propose(self, change_id: bytes, change: Change, ends_at: Instant) -> ProposalOutcome:
+    async def _propose(
+        self, change_id: bytes, changes: tuple[Change, ...], ends_at: Instant
+    ) -> ProposalOutcome:
         if why := self._why_isolated():
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=why)
         pending: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
@@ -155,7 +177,7 @@ class KeyspaceChanges:
             with suppress(asyncio.InvalidStateError):  # The node is stopping.
                 pending.set_result(outcome)
 
-        self._node.propose(Proposal(change_id, (change,), ends_at, done))
+        self._node.propose(Proposal(change_id, changes, ends_at, done))
         self._wake()
         return await pending
 

@@ -73,7 +73,7 @@ class Relay:
         return count
 
     def receive(self, batch: Sequence[Publication], on_delivered: Callable[[], None]) -> None:
-        """Deliver a peer's batch after those that arrived earlier, and then call `on_delivered`."""
+        """Deliver a batch locally after those that arrived earlier, and then call `on_delivered`."""
         self._arrived.append((iter(batch), on_delivered))
         if len(self._arrived) == 1:
             self._deliver_arrived()
@@ -99,9 +99,9 @@ class Relay:
         return _PAUSE_S * (work // (8 * DELIVERIES_PER_PASS))
 
     def _deliver(self, publication: Publication) -> int:
-        keyspace, channel, message, is_sharded = publication
+        keyspace, channel, message, is_sharded, key = publication
         kind = Kind.SHARD_CHANNEL if is_sharded else Kind.CHANNEL
-        count = self.broker.publish_locally(channel, message, keyspace, kind)
+        count = self.broker.publish_locally(channel, message, keyspace, kind, key)
         self._work += 1 + count + len(self.broker.names(Kind.PATTERN))
         self._work += self.broker.wildcard_bytes * len(channel) // CHANNEL_BYTES_MAX
         return count

@@ -18,6 +18,7 @@ from kvnode.redis.cluster.broker import (
     SUBSCRIBER_BACKLOG_BYTES,
     Kind,
 )
+from kvnode.redis.cluster.event_channels import may_receive_events
 from kvnode.redis.commands.subscriber_counts import count_subscribers
 from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.rights import Denied
@@ -314,6 +315,8 @@ def _require_size(what: str, argument: bytes, limit: int) -> None:
 
 def _may_read(user: User, channel: bytes) -> bool:
     """Return whether a user would get a channel's messages from at least one keyspace."""
-    return channel in SENTINEL_CHANNELS or any(
-        right.covers(Role.READ, right.keyspace, channel) for right in user.rights
+    return (
+        channel in SENTINEL_CHANNELS
+        or may_receive_events(user, channel)
+        or any(right.covers(Role.READ, right.keyspace, channel) for right in user.rights)
     )

@@ -1,4 +1,4 @@
-"""The commands that describe the node: TIME, INFO and CONFIG GET.
+"""The commands that describe the node: TIME, INFO and CONFIG.
 
 They report only values that are true of kvnode, and leave out the fields that it has no value for.
 """
@@ -13,19 +13,26 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 
 import kvnode
+from kvnode.core.ring.keyspaces.notification_flags import FLAGS, normalized_flags
 from kvnode.core.ring.types import Durability
+from kvnode.core.users.rights import Role
 from kvnode.redis.cluster.broker import Kind
+from kvnode.redis.cluster.keyspaces import DATABASES
 from kvnode.redis.commands.connection import REDIS_VERSION
 from kvnode.redis.commands.key_estimates import keyspace_section, refresh_estimates
-from kvnode.redis.execution.table import command
+from kvnode.redis.execution.rights import Denied
+from kvnode.redis.execution.table import Availability, command
 from kvnode.redis.monitoring.slow_log import ENTRIES_MAX, SLOW_US
 from kvnode.redis.monitoring.stats import LOOKUPS
-from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.procedures.steps import Steps, wait
+from kvnode.redis.protocol.arguments import syntax_error
 from kvnode.redis.protocol.patterns import Pattern
-from kvnode.redis.protocol.replies import CommandError, Reply, Text
+from kvnode.redis.protocol.replies import OK, CommandError, Reply, Text, shown
 from kvnode.redis.state.session import Session
+from kvnode.runtime.access.audit import note
 from kvnode.runtime.load import memory_bytes
 from kvnode.runtime.sockets import KEEPALIVE_IDLE_S
+from kvproto import kv_pb2
 
 _PATTERNS_BYTES_MAX = 4_096
 """The total length of the patterns of one CONFIG GET, all of which are compiled at once."""
@@ -74,7 +81,7 @@ def info(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     "CONFIG GET",
     -3,
     differences="It has only the parameters that have a counterpart in kvnode, and every user may "
-    "read them. `appendfsync` describes the selected keyspace.",
+    "read them. `appendfsync` and `notify-keyspace-events` describe the selected keyspace.",
 )
 def config_get(session: Session, arguments: list[bytes]) -> Reply:
     """Return the parameters that match the patterns."""
@@ -86,6 +93,64 @@ def config_get(session: Session, arguments: list[bytes]) -> Reply:
         for name, value in _parameters(session).items()
         if any(pattern.matches(name.encode()) for pattern in patterns)
     }
+
+
+def _require_admin(session: Session, _: list[bytes]) -> None:
+    if not (user := session.user()).may(Role.ADMIN, session.keyspace):
+        raise Denied(user, f"administer keyspace {session.keyspace}")
+
+
+@command(
+    "CONFIG SET",
+    -4,
+    check=_require_admin,
+    availability=Availability.MEMBERS,
+    differences="It sets only `notify-keyspace-events`, on all nodes and permanently. The flags "
+    "apply to all numbered databases that the user may administer, or to the selected keyspace "
+    "alone if that has no number. Every node must run version 0.4.0 or later.",
+)
+def config_set(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Choose which keyspace notifications are published."""
+    flags, user = _parse_flags(arguments[2:]), session.user()
+    scope = DATABASES if session.keyspace in DATABASES else (session.keyspace,)
+    names = [
+        each.name
+        for each in map(session.host.node.topology.keyspace, scope)
+        if each and each.notify_keyspace_events != flags and user.may(Role.ADMIN, each.name)
+    ]
+    if names:
+        yield from wait(_set_notifications(session, names, flags))
+    return OK
+
+
+def _parse_flags(pairs: list[bytes]) -> str:
+    """Return the notification flags among the parameters of CONFIG SET, and refuse any others."""
+    if len(pairs) % 2:
+        raise syntax_error()
+    for name in pairs[::2]:
+        if name.lower() != b"notify-keyspace-events":
+            raise CommandError(
+                f"CONFIG SET cannot change '{shown(name)}': kvnode's settings are in cluster.toml"
+            )
+    try:
+        return normalized_flags(pairs[-1].decode())
+    except ValueError:
+        raise CommandError(
+            f"CONFIG SET failed: the flags of notify-keyspace-events must be among '{FLAGS}'"
+        ) from None
+
+
+async def _set_notifications(session: Session, names: list[str], flags: str) -> None:
+    request, outcome = kv_pb2.ChangeTopologyRequest(), "interrupted"
+    for name in names:
+        request.changes.add(set_feed=kv_pb2.KeyspaceFeed(name=name, notify_keyspace_events=flags))
+    try:
+        outcome = f"made, epoch {await session.host.keyspaces.set_notifications(names, flags)}"
+    except CommandError as error:
+        outcome = str(error)
+        raise
+    finally:
+        note("change", outcome, request)
 
 
 def _parameters(session: Session) -> Mapping[str, object]:
@@ -102,7 +167,7 @@ def _parameters(session: Session) -> Mapping[str, object]:
         "maxclients": limits.redis_connections,
         "maxmemory": 0,
         "maxmemory-policy": "noeviction",
-        "notify-keyspace-events": "",
+        "notify-keyspace-events": keyspace.notify_keyspace_events if keyspace else "",
         "port" if session.login is None else "tls-port": _port(session),
         "save": "",
         "slowlog-log-slower-than": SLOW_US,

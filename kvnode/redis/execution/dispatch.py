@@ -22,7 +22,9 @@ from typing import Any, NamedTuple
 
 from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
 from kvnode.core.messages import ErrorCode
+from kvnode.redis.execution.event_rules import observe, order_of_observed
 from kvnode.redis.execution.latch_modes import modes_of_call
+from kvnode.redis.execution.observation import Observation
 from kvnode.redis.execution.refusals import reason_for
 from kvnode.redis.execution.resends import may_write
 from kvnode.redis.execution.rights import keyspace_after, note_denial, require_rights, selected_keys
@@ -79,6 +81,8 @@ class Call(NamedTuple):
     keys: Sequence[bytes] = ()
     latches: Modes = {}  # noqa: RUF012 (it is never changed)
     reply: Reply = None
+    observation: Observation | None = None
+    """Collects the keyspace notifications, if any are wanted."""
 
 
 class Wave:
@@ -167,14 +171,19 @@ class Wave:
         )
         try:
             if count == 1:
-                return [(yield from self._run_one(session, self.calls[0]))]
-            if self.calls[0].order is Order.PUSH:
-                return (yield from _run_joined(session, self.calls, self._run_one))
-            replies: dict[int, Reply] = {}
-            for stage in self._stages:
-                results = yield from self._run_stage(session, stage, memory)
-                replies.update(zip(stage, results, strict=True))
-            return [replies[place] for place in range(memory.answered)]
+                replies = [(yield from self._run_one(session, self.calls[0]))]
+            elif self.calls[0].order is Order.PUSH:
+                replies = yield from _run_joined(session, self.calls, self._run_one)
+            else:
+                by_place: dict[int, Reply] = {}
+                for stage in self._stages:
+                    results = yield from self._run_stage(session, stage, memory)
+                    by_place.update(zip(stage, results, strict=True))
+                replies = [by_place[place] for place in range(memory.answered)]
+            for call in self.calls[: len(replies)]:  # Events keep the order of their commands.
+                if call.observation is not None:
+                    yield from call.observation.publish()
+            return replies
         finally:
             memory.release()
             session.reply_memory = outer
@@ -238,7 +247,9 @@ def _run_joined(
         for call in calls:  # Nothing was written, and the error may concern only one of them.
             replies.append((yield from run(session, call)))  # noqa: PERF401 (it yields)
         return replies
-    for _ in calls[1:]:
+    for call in calls[1:]:
+        if call.observation is not None and first.observation is not None:
+            call.observation.events = first.observation.events
         outcome = [outcome_of(reply)] if isinstance(reply, CommandError) else []
         session.host.stats.note(first.command.name, began_ns, *outcome)
     if not isinstance(reply, int):
@@ -279,8 +290,11 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
         return Call(None, arguments, reply=error.with_traceback(None))
     order = command.order if isinstance(command.order, Order) else command.order(arguments)
     keys = selected_keys(session, command, arguments)
+    has_notifications = session.host.node.topology.has_notifications
+    if observation := observe(session, command, arguments) if has_notifications else None:
+        order = order_of_observed(command, order, observation)
     latches = modes_of_call(session, command, order, arguments, keys)
-    return Call(command, arguments, order, keys, latches)
+    return Call(command, arguments, order, keys, latches, None, observation)
 
 
 def waves_of(session: Session, commands: Iterable[list[bytes]]) -> Iterator[Wave]:
@@ -301,7 +315,11 @@ def waves_of(session: Session, commands: Iterable[list[bytes]]) -> Iterator[Wave
 
 def run_alone(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Check and run a command on behalf of another one. Return its reply, which may be an error."""
-    return _run_call(session, prepare(session, arguments))
+    call = prepare(session, arguments)
+    reply = yield from _run_call(session, call)
+    if call.observation is not None:
+        yield from call.observation.publish()
+    return reply
 
 
 def _run_call(
@@ -310,10 +328,11 @@ def _run_call(
     command = call.command
     if command is None:
         return call.reply
+    handler = command.handler if call.observation is None else call.observation.handler
     stats, began_ns = session.host.stats, monotonic_ns() - waited_ns - session.blocked_ns
     try:
         try:
-            reply: Any = command.handler(session, call.arguments)
+            reply: Any = handler(session, call.arguments)
             if type(reply) is GeneratorType:
                 reply = yield from reply
         except WrongType:
@@ -321,7 +340,7 @@ def _run_call(
             # the key first, so the second attempt does not depend on what this one finds.
             for key in dict.fromkeys(call.keys):
                 yield from retire_if_empty(session, key)
-            reply = command.handler(session, call.arguments)
+            reply = handler(session, call.arguments)
             if type(reply) is GeneratorType:
                 reply = yield from reply
         if memory is not None and call.order is Order.READ:

@@ -62,7 +62,7 @@ REFUSED: Final[dict[str, str]] = {
             "SET-CONFIG-EPOCH",
         )
     ),
-    "kvnode's settings are in cluster.toml": _subcommands("CONFIG", "REWRITE SET"),
+    "kvnode's settings are in cluster.toml": "CONFIG|REWRITE",
     "users and rights are managed with `kvnode user`": _subcommands(
         "ACL", "CAT DELUSER DRYRUN GENPASS GETUSER LIST LOAD LOG SAVE SETUSER USERS"
     ),
@@ -80,7 +80,7 @@ REFUSED: Final[dict[str, str]] = {
         + _subcommands("MEMORY", "DOCTOR MALLOC-STATS PURGE STATS")
     ),
 }
-"""The names of commands, by the reason why they are refused. "CONFIG|SET" names a subcommand, and a
+"""The names of commands, by the reason why they are refused. "ACL|LOG" names a subcommand, and a
 name such as "FUNCTION" covers all its subcommands.
 """
 

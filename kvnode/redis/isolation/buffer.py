@@ -20,6 +20,7 @@ from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import NO_SUCH_KEY, Touch
+from kvnode.redis.execution.observation import publish_events
 from kvnode.redis.execution.table import Command
 from kvnode.redis.procedures.steps import AsNode, Step, Steps, Traced
 from kvnode.redis.state.session import Session
@@ -73,12 +74,15 @@ def run_atomically(session: Session, key: bytes, run: Callable[[Session], Steps[
             raise NeedsLocks
         state = seen.value, seen.version, seen.expires_ms
         if last is None or last[0] != state:
+            inner.uncommitted_events = []
             buffer = _Buffer(session, key, seen)
             last = state, (yield from buffer.around(run(inner))), buffer.update()
         return last[2]
 
     yield from rewrite_record(session, Target(key), plan)
     assert last is not None
+    if inner.uncommitted_events:
+        yield from publish_events(session, inner.uncommitted_events)
     return last[1]
 
 

@@ -36,6 +36,7 @@ from kvnode.redis.state.waiters import Waiter, Waiters
 from kvnode.redis.state.watch import Watch
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clients.requests import Caller
+from kvnode.runtime.peers.publications import Publication
 
 
 @dataclass(slots=True)
@@ -252,6 +253,8 @@ class Session:
     """The blocking command that is running, if any."""
     blocked_ns: int = 0
     """The total time for which commands have been blocked, which is not part of their latency."""
+    uncommitted_events: list[Publication] | None = None
+    """During a buffered run, the keyspace notifications that wait for its commit."""
     follow_ups: list[FollowUp] = field(default_factory=list)
     """The work that begins once the running commands have been answered."""
 

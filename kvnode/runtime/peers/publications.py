@@ -40,11 +40,13 @@ class Publication(NamedTuple):
     channel: bytes
     message: bytes
     is_sharded: bool
+    key: bytes = b""
+    """The key of a keyspace notification. Subscribers need the right to it, not to the channel."""
 
     @property
     def size(self) -> int:
         """The approximate size in memory."""
-        return _OVERHEAD_BYTES + len(self.channel) + len(self.message)
+        return _OVERHEAD_BYTES + len(self.channel) + len(self.message) + len(self.key)
 
 
 class PublicationQueue:
@@ -93,9 +95,9 @@ class PublicationQueue:
             return
         self._is_batch_in_flight, taken = True, 0
         while self.waiting and taken < BATCH_BYTES:
-            keyspace, channel, message, is_sharded = publication = self.waiting.popleft()
+            keyspace, channel, message, is_sharded, key = publication = self.waiting.popleft()
             frame.publications.add(
-                keyspace=keyspace, channel=channel, message=message, sharded=is_sharded
+                keyspace=keyspace, channel=channel, message=message, sharded=is_sharded, key=key
             )
             taken += publication.size
         self.size -= taken
@@ -129,6 +131,6 @@ def decode_publications(frame: peer_pb2.PeerFrame) -> list[Publication]:
     if len(frame.publications) > BATCH_BYTES // _OVERHEAD_BYTES:
         raise BadFrame(f"a frame has too many published messages: {len(frame.publications):,}")
     return [
-        Publication(each.keyspace, each.channel, each.message, each.sharded)
+        Publication(each.keyspace, each.channel, each.message, each.sharded, each.key)
         for each in frame.publications
     ]
