@@ -37,6 +37,7 @@ from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
+from kvnode.core.ring.types import JournalEnd
 from kvnode.core.settings import Limits
 from kvnode.core.summaries.cache import SummaryCache
 
@@ -89,6 +90,7 @@ class Background:
         self.rebalancer = Rebalancer(
             registry, replica.number, holdings.topology, proposer,
             is_proven=replica.proofs.has_all, keeps=self._keeps, disk_usage=disk_usage,
+            journal_end=lambda: JournalEnd(replica.number, replica.journal.id, replica.journal.end),
             min_free_bytes=limits.min_free_bytes,
         )  # fmt: skip
         self.handoff = Handoff(

@@ -289,6 +289,10 @@ NODES_MAX = 1_000
 KEYSPACES_MAX = 1_024
 """The most keyspaces of a cluster. Every node and client holds all of them in its topology."""
 
+DEPARTED_MAX = 64
+"""The most journal ends of former members that a topology lists. For a cursor of the change feed,
+an earlier departure counts as a lost journal.
+"""
 DROPPED_MAX = 1_024
 """The maximum number of dropped keyspaces that a topology lists. Older drops are forgotten, because
 their data was removed long ago.

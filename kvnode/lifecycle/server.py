@@ -248,6 +248,7 @@ class Server:
             self._limits,
             why_closed=lambda: self._clients.why_closed,
             gate=self._gate,
+            feeds=self._clients.feeds,
             keyspaces=KeyspaceChanges(
                 self.node,
                 why_isolated=lambda: self.identity.why_isolated,
@@ -342,6 +343,7 @@ class Server:
         """Connect to the members of the current topology, and send it to the peers."""
         self._links.follow(self.node.topology)
         self._inbound.broadcast_topology()
+        self._redis.expiries.refresh()
 
     async def _catch_up(self, epoch: int) -> None:
         """Ask the peers for a newer topology, and wait briefly for `epoch` to arrive."""

@@ -552,6 +552,7 @@ class Standing(_message.Message):
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     KEEPS_FIELD_NUMBER: _builtins.int
     VOTER_FIELD_NUMBER: _builtins.int
+    JOURNAL_END_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """The sender's current epoch."""
     bytes: _builtins.int
@@ -565,6 +566,10 @@ class Standing(_message.Message):
     def proven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The moving partitions that the sender is receiving and has caught up on."""
 
+    @_builtins.property
+    def journal_end(self) -> _kv_pb2.JournalEnd:
+        """Set if the sender is leaving a cluster with a change feed."""
+
     def __init__(
         self,
         *,
@@ -574,10 +579,11 @@ class Standing(_message.Message):
         free_bytes: _builtins.int = ...,
         keeps: _builtins.bool = ...,
         voter: _builtins.int = ...,
+        journal_end: _kv_pb2.JournalEnd | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["journal_end", b"journal_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "epoch", b"epoch", "free_bytes", b"free_bytes", "keeps", b"keeps", "proven", b"proven", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "epoch", b"epoch", "free_bytes", b"free_bytes", "journal_end", b"journal_end", "keeps", b"keeps", "proven", b"proven", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

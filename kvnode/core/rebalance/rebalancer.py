@@ -17,7 +17,7 @@ from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.rebalance.driver import RebalanceDriver
 from kvnode.core.rebalance.steps import is_moving
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
-from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.topology import JournalEnd, Topology
 from kvnode.core.timer_wheel import earliest
 
 _POLL_US = 200_000
@@ -28,6 +28,10 @@ the previous one was lost.
 """
 _QUIET_US = 10_000_000
 """Microseconds between status reports while no rebalancing is in progress."""
+_LINGER_US = 5_000_000
+"""Microseconds for which a leaving member stays after it has handed its data over, so that the
+consumers of the change feed can read its journal to the end.
+"""
 
 
 class DiskUsage(NamedTuple):
@@ -52,7 +56,9 @@ class Rebalancer(Service):
         "_current_topology",
         "_driver",
         "_is_proven",
+        "_journal_end",
         "_keeps",
+        "_leave_at",
         "_min_free_bytes",
         "_near",
         "_number",
@@ -78,6 +84,7 @@ class Rebalancer(Service):
         *,
         is_proven: Callable[[Partition], bool],
         keeps: Callable[[], bool],
+        journal_end: Callable[[], JournalEnd],
         disk_usage: Callable[[], DiskUsage],
         min_free_bytes: int,
     ) -> None:
@@ -90,6 +97,7 @@ class Rebalancer(Service):
             proposer: The proposer that gets steps decided.
             is_proven: Returns whether this node has caught up on a partition.
             keeps: Returns whether this node holds data for keys that it does not own.
+            journal_end: Returns the synced end of this node's journal.
             disk_usage: Returns the disk usage. It is called at most a few times a second.
             min_free_bytes: The disk space that a transfer must leave free.
         """
@@ -101,6 +109,8 @@ class Rebalancer(Service):
         self._proposer = proposer
         self._is_proven = is_proven
         self._keeps = keeps
+        self._journal_end = journal_end
+        self._leave_at: int | None = None
         self._driver = RebalanceDriver(number)
         self._statuses: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
@@ -158,6 +168,16 @@ class Rebalancer(Service):
         due_at = self._driver.next_wake(self._topology)
         return earliest(self._poll_at, None if due_at is None else Instant(due_at))
 
+    def _with_journal(self, status: MemberStatus, now: Instant) -> MemberStatus:
+        """Add the journal's end to the status of a member that is ready to leave, and delay it."""
+        topology, member = self._topology, self._topology.by_number(self._number)
+        is_leaving = topology.has_feed and member is not None and not member.stays
+        if not is_leaving or status.keeps or topology.partitions_of(self._number):
+            self._leave_at = None
+            return status
+        self._leave_at = self._leave_at or now + _LINGER_US
+        return status._replace(keeps=now < self._leave_at, journal_end=self._journal_end())
+
     def _report(self, now: Instant, out: Outbox) -> None:
         topology, is_busy = self._topology, is_moving(self._topology)
         self._poll_at = Instant(now + (_POLL_US if is_busy else _QUIET_US))
@@ -172,6 +192,7 @@ class Rebalancer(Service):
             keeps=self._keeps(),
             voter=self._proposer.voter.store_id,
         )
+        status = self._with_journal(status, now)
         self._statuses[self._number] = status
         news = status._replace(**_NO_USAGE)
         if now < self._report_at and self._reported == news:

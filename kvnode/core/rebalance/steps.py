@@ -26,12 +26,19 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from kvnode.core.constants import TRANSFER_ROOM, TRANSFER_WINDOW_BYTES
+from kvnode.core.constants import DEPARTED_MAX, TRANSFER_ROOM, TRANSFER_WINDOW_BYTES
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists, terms_after
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT, Member, MemberState, PreferenceList, TransferStage
+from kvnode.core.ring.types import (
+    VACANT,
+    JournalEnd,
+    Member,
+    MemberState,
+    PreferenceList,
+    TransferStage,
+)
 
 
 def is_moving(topology: Topology) -> bool:
@@ -56,7 +63,8 @@ def due(topology: Topology, view: ClusterView) -> Topology | None:
     if members == topology.members and rows.is_unchanged():
         return None
     terms = terms_after(topology, topology.terms, rows.read, rows.moving, rows.epoch)
-    return rows.built(epoch=rows.epoch, members=members, terms=terms)
+    departed = final_positions(topology, view, members)
+    return rows.built(epoch=rows.epoch, members=members, terms=terms, departed=departed)
 
 
 def newcomers(read: PreferenceList, goal: PreferenceList) -> tuple[int, ...]:
@@ -202,6 +210,16 @@ def _members(topology: Topology, view: ClusterView, rows: PreferenceLists) -> tu
         if member.stays or member.number in holding or not view.is_drained(topology, member.number)
     )
     return left if view.reaches_majority(left) else everyone
+
+
+def final_positions(
+    topology: Topology, view: ClusterView, remaining: tuple[Member, ...]
+) -> tuple[JournalEnd, ...]:
+    """Return the journal ends of former members, including those that are removed now."""
+    numbers = {member.number for member in remaining}
+    removed = [member.number for member in topology.members if member.number not in numbers]
+    ends = [end for number in removed if (end := view.statuses[number].journal_end)]
+    return (*topology.departed, *ends)[-DEPARTED_MAX:]
 
 
 def _arriving(topology: Topology, rows: PreferenceLists) -> set[int]:

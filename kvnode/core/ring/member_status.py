@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT, Member
+from kvnode.core.ring.types import VACANT, JournalEnd, Member
 
 
 class MemberStatus(NamedTuple):
@@ -32,12 +32,14 @@ class MemberStatus(NamedTuple):
     free_bytes: int = 0
     keeps: bool = False
     """Whether the member still has data to hand over: hints, copies of partitions that it no longer
-    owns, or a conflict log.
+    owns, a conflict log, or a journal that consumers of the change feed may still be reading.
     """
     voter: int = 0
     """The id of the member's data directory (its store id); see
     kvnode.core.ring.topology.Member.voter.
     """
+    journal_end: JournalEnd | None = None
+    """The end of the member's journal, if the member is leaving a cluster with a change feed."""
 
     @property
     def id(self) -> int:

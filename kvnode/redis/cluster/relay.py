@@ -73,7 +73,7 @@ class Relay:
         return count
 
     def receive(self, batch: Sequence[Publication], on_delivered: Callable[[], None]) -> None:
-        """Deliver a batch locally after those that arrived earlier, and then call `on_delivered`."""
+        """Deliver a batch locally after those that arrived earlier, then call `on_delivered`."""
         self._arrived.append((iter(batch), on_delivered))
         if len(self._arrived) == 1:
             self._deliver_arrived()

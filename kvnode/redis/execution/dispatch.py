@@ -290,7 +290,7 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
         return Call(None, arguments, reply=error.with_traceback(None))
     order = command.order if isinstance(command.order, Order) else command.order(arguments)
     keys = selected_keys(session, command, arguments)
-    has_notifications = session.host.node.topology.has_notifications
+    has_notifications = session.host.node.replica.topology.has_notifications
     if observation := observe(session, command, arguments) if has_notifications else None:
         order = order_of_observed(command, order, observation)
     latches = modes_of_call(session, command, order, arguments, keys)

@@ -136,10 +136,8 @@ def _set(call: Observation) -> Steps[None]:
     may_delete = b"EXAT" in options or b"PXAT" in options
     existed = may_delete and (yield from call.existing([key]))
     is_null = (yield from call.run()) is None
-    if b"GET" in options:
-        is_refused = (b"XX" if is_null else b"NX") in options
-    else:
-        is_refused = is_null
+    unmet_condition = b"XX" if is_null else b"NX"  # With GET, the reply is the previous value.
+    is_refused = unmet_condition in options if b"GET" in options else is_null
     if is_refused:
         return
     if (event := _event_of_ttl(call, options)) != "del":

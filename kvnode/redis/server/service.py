@@ -13,6 +13,7 @@ import kvnode.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvnode.core.node import Node
 from kvnode.core.settings import Limits
 from kvnode.redis.cluster.discovery import Discovery
+from kvnode.redis.cluster.expiries import ExpiryAnnouncer
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
 from kvnode.redis.commands.subscriber_counts import renew_cluster_clients
 from kvnode.redis.monitoring.spans import BeginTrace
@@ -29,6 +30,7 @@ from kvnode.redis.typed.sweeper import Sweeper
 from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.unauthenticated import Ticket
 from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
@@ -51,7 +53,8 @@ class RedisService:
         limits: The node's limits.
         why_closed: Returns why the node rejects all requests, or "" if it accepts them.
         gate: Authenticates users. None admits everyone.
-        keyspaces: Creates and flushes keyspaces.
+        keyspaces: Creates, alters and flushes keyspaces.
+        feeds: Reads the change feed, for the notifications of expired keys.
         partial_messages: Limits the unfinished input of all the node's clients together.
         check_pause: Calls `end_connections` if the process has just been suspended.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
@@ -70,6 +73,7 @@ class RedisService:
         why_closed: Callable[[], str] = lambda: "",
         gate: Gate | None,
         keyspaces: KeyspaceChanges,
+        feeds: FeedService,
         partial_messages: PartialMessages | None = None,
         check_pause: Callable[[], None] = lambda: None,
         web_port: int = 0,
@@ -106,6 +110,8 @@ class RedisService:
             stats=new_stats(latencies or Latencies()),
             begin_trace=begin_trace,
         )
+        self.expiries = ExpiryAnnouncer(node, feeds, self.host.relay, fail)
+        self.host.broker.on_event_subscription = self.expiries.refresh
         self.sweeper = Sweeper(self.host)
         self.grpc = CommandStreams(
             self.host, self._driver, self._shared.partial_messages, check_pause
@@ -182,12 +188,14 @@ class RedisService:
             self.host.discovery.announce_switches(self.host.broker.publish_locally)
             self.host.discovery.check(self.end_connections)
             self.sweeper.poll()
+            self.expiries.refresh()
             renew_cluster_clients(self.host)
             self._report_missing_majority()
 
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""
         self._driver.close()
+        self.expiries.close()
         self.host.workers.close()
 
     def _report_missing_majority(self) -> None:

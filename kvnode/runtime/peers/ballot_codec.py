@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from kvnode.core.messages import NodeNumber, PeerBallots, PeerStatus
 from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.ring.types import JournalEnd
 from kvproto import peer_pb2
 
 ControlEvent = PeerBallots | PeerStatus
@@ -72,11 +73,14 @@ def decode_ballot(message: peer_pb2.Ballot) -> Ballot:
 def encode_status(status: MemberStatus) -> peer_pb2.Standing:
     """Convert a status report to its protobuf message."""
     fields = status._asdict() | {"proven": sorted(status.proven)}
+    if status.journal_end is not None:
+        fields["journal_end"] = status.journal_end._asdict()
     return peer_pb2.Standing(**fields)
 
 
 def decode_status(message: peer_pb2.Standing) -> MemberStatus:
     """Convert a protobuf message to a status report."""
+    end = message.journal_end
     return MemberStatus(
         message.epoch,
         frozenset(message.proven),
@@ -84,4 +88,5 @@ def decode_status(message: peer_pb2.Standing) -> MemberStatus:
         message.free_bytes,
         message.keeps,
         message.voter,
+        JournalEnd(end.number, end.journal_id, end.position) if end.number else None,
     )

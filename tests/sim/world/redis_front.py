@@ -46,6 +46,7 @@ class RedisFront:
             world.limits,
             why_closed=lambda: clients.why_closed,
             gate=None,
+            feeds=clients.feeds,
             keyspaces=KeyspaceChanges(
                 host.incarnation,
                 why_isolated=lambda: identity.why_isolated,

@@ -122,6 +122,7 @@ class RedisSite(Site):
             self.limits,
             why_closed=lambda: self.clients.why_closed,
             gate=self.gate,
+            feeds=self.clients.feeds,
             keyspaces=KeyspaceChanges(
                 self.node, why_isolated=str, request_topology=lambda: None, wake=self.pump.wake
             ),
@@ -138,6 +139,7 @@ class RedisSite(Site):
 
     async def __aexit__(self, error: object, *_: object) -> None:
         self.redis.host.workers.close()
+        self.redis.expiries.close()
         self.pump.close()
         assert error or self.alarms == [], self.alarms
 

@@ -6,8 +6,12 @@ import shutil
 
 import pytest
 
+from kvnode.core.feed_calls import ChangeKind, ChangesResult, KeyChange
+from kvnode.core.keys import encode_key
+from kvnode.core.messages import GetResult
 from kvnode.core.users.rights import Right, Role
 from kvnode.core.writes.put import Put
+from kvnode.redis.cluster import expiries
 from kvnode.redis.cluster.event_channels import CLASS_OF
 from kvnode.redis.execution.event_rules import RULES
 from kvnode.redis.execution.table import all_commands
@@ -174,3 +178,32 @@ def test_user_who_may_only_write_causes_exact_events_but_cannot_set_the_flags():
         assert [each.split()[1] for each in await received(root)] == ["zadd", "zrem", "del"]
 
     as_user(test, WRITE)
+
+
+@pytest.mark.slow
+async def test_expiries_of_every_type_are_announced_once_and_also_after_a_flush(site):
+    db, subscriber = await subscribed(site, "Ex")
+    writes = parsed("SET a 1; INCR c; HSET h f 1; RPUSH l 1; ZADD z 1 m")
+    for first in ("PING", "PING", "FLUSHDB"):
+        await db.pipeline(first, "SET deleted 1 EX 900", "DEL deleted", "SADD s 1")
+        await db.pipeline("MULTI", "PEXPIRE s 900000", "SREM s 1", "EXEC")
+        await db.pipeline(*writes, *[("PEXPIRE", each[1], 300) for each in writes])
+        keys = sorted([(await subscriber.receive())[-1].decode() for _ in writes])
+        assert keys == [each[1] for each in writes]
+    assert await received(subscriber) == []
+
+
+@pytest.mark.threshold("kvnode.redis.cluster.expiries.REMEMBERED_EXPIRIES", lowered=True)
+async def test_repeats_in_the_feed_are_dropped_while_they_are_remembered(site, monkeypatch):
+    def expiry(key, timestamp):
+        state = GetResult(0, None, b"", timestamp, 0, None, 1_000)
+        return KeyChange(encode_key("default", key), ChangeKind.EXPIRED, state)
+
+    a, b, a_again = expiry(b"a", 1), expiry(b"b", 1), expiry(b"a", 2)
+    pages = asyncio.Queue()
+    pages.put_nowait(ChangesResult(0, (a, b, a, a_again, b, a), b"next", True, False))
+    monkeypatch.setattr(expiries, "REMEMBERED_EXPIRIES", 2)
+    monkeypatch.setattr(site.clients.feeds, "changes", lambda *_, **__: pages.get())
+    _, subscriber = await subscribed(site, "Ex")
+    assert [(await subscriber.receive())[-1] for _ in range(4)] == [b"a", b"b", b"a", b"a"]
+    assert await received(subscriber) == []

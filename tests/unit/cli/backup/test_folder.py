@@ -255,15 +255,18 @@ def test_a_freshly_formatted_disk_takes_a_backup(tmp_path):
     assert latest(folder).name == "1"
 
 
-@pytest.mark.parametrize(("is_isolated", "form"), [(True, 1), (False, 3)])
-def test_only_a_snapshot_without_isolation_needs_the_format_of_0_4_0(tmp_path, is_isolated, form):
+@pytest.mark.parametrize(
+    "settings", [{}, {"isolate_commands": False}, {"feed_s": 60}, {"notify_keyspace_events": "gK"}]
+)
+def test_only_a_snapshot_with_a_new_setting_needs_the_format_of_0_4_0(tmp_path, settings):
     folder, usual = BackupFolder(tmp_path), snapshot("1")
-    saved = replace(usual, keyspaces=(replace(usual.keyspaces[0], isolate_commands=is_isolated),))
+    saved = replace(usual, keyspaces=(replace(usual.keyspaces[0], **settings),))
 
     with folder.written():
         folder.save(saved)
 
     text = (tmp_path / "snapshots" / "1.json").read_text()
-    assert f'"format": {form},' in text
-    assert ("isolate_commands" in text) is not is_isolated
+    assert f'"format": {3 if settings else 1},' in text
+    for name in ("isolate_commands", "feed_s", "notify_keyspace_events"):
+        assert (name in text) is (name in settings)
     assert folder.load("1") == saved

@@ -68,6 +68,8 @@ class KeyspaceCluster:
                 known[reported.name] = made
         if name := change.set_isolation.name:
             known[name].skip_isolation = not change.set_isolation.isolate_commands
+        for field, value in change.set_feed.ListFields():
+            setattr(known[change.set_feed.name], field.name, value)
         del self.node.topology.keyspaces[:]
         self.node.topology.keyspaces.extend(known.values())
 
@@ -240,6 +242,18 @@ def test_keyspace_list_reports_an_unreachable_cluster(run: Run) -> None:
 def test_resolve_and_durability_options_accept_the_values_of_cluster_toml() -> None:
     assert tuple(Resolve) == commands.RESOLVE
     assert tuple(Durability) == commands.DURABILITY
+
+
+def test_feed_and_notification_flags_reach_cluster_toml(run: Run, cluster: LocalCluster) -> None:
+    own = KeyspaceCluster(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
+    file = cluster.directory / "cluster.toml"
+    with own.node:
+        for verb, feed_s, flags in (("create", 90, "xE"), ("alter", 0, "")):
+            options = f"--feed={feed_s}", "--notify-keyspace-events", flags
+            assert run("keyspace", verb, "cache", *options, "--data", cluster.directory)[0] == 0
+            cache = config.load(file).keyspaces[1]
+            assert (cache.feed_s, cache.notify_keyspace_events) == (feed_s, flags)
+            assert ("feed =" in file.read_text()) is bool(feed_s)
 
 
 def test_isolation_is_turned_off_and_on_and_cluster_toml_names_it_only_while_off(

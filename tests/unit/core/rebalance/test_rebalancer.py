@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
+import pytest
+
+from kvnode.core.constants import DEPARTED_MAX
 from kvnode.core.messages import Outbox
 from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
-from kvnode.core.ring.changes import changed
+from kvnode.core.rebalance.steps import due
+from kvnode.core.ring.changes import AlterKeyspace, RemoveNode, changed
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode
-from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.topology import JournalEnd, Topology
+from kvnode.runtime.peers.ballot_codec import decode_status, encode_status
+from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from tests.support.core.proposals import initial_topology
 from tests.support.core.services import registry, tick
 
@@ -39,6 +46,7 @@ def mover(
         members,
         is_proven=is_proven,
         keeps=lambda: False,
+        journal_end=lambda: JournalEnd(number, 5, 99),
         disk_usage=lambda: DiskUsage(7, 10**12),
         min_free_bytes=1 << 20,
     )
@@ -68,6 +76,31 @@ def test_member_sends_a_status_report_every_second_during_rebalancing() -> None:
     assert told(moving, 0) != []
     assert told(moving, 300) == []
     assert told(moving, 1_500) != []
+
+
+def leaving(feed_s: int) -> Topology:
+    """Return a topology that n4 is leaving, and in which it has no partitions."""
+    return changed(GROWING, [AlterKeyspace("default", {"feed_s": feed_s}), RemoveNode("n4")], b"")
+
+
+def test_member_leaves_at_once_without_a_feed() -> None:
+    moving, members = mover(leaving(0), 4)
+    told(moving, 0)
+    following = due(members.topology, moving.view)
+    assert (following.by_number(4), following.departed) == (None, ())
+
+
+@pytest.mark.threshold("kvnode.core.constants.DEPARTED_MAX")
+def test_member_with_a_journal_leaves_after_five_seconds_and_its_end_is_recorded() -> None:
+    earlier = tuple(JournalEnd(100 + at, 0, at) for at in range(DEPARTED_MAX))
+    moving, members = mover(replace(leaving(60), departed=earlier), 4)
+    for ms in (0, 4_700):
+        told(moving, ms)
+        assert due(members.topology, moving.view) is None
+    (status,) = told(moving, 5_000)
+    assert decode_status(encode_status(status)) == status
+    following = decode_topology(encode_topology(due(members.topology, moving.view)))
+    assert (following.by_number(4), following.departed) == (None, (*earlier[1:], (4, 5, 99)))
 
 
 def test_only_the_first_member_proposes_the_due_step() -> None:
