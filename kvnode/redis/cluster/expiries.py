@@ -86,7 +86,7 @@ class ExpiryAnnouncer:
         keyspace = self._node.topology.keyspace(name)
         for change in changes:
             if change.kind is ChangeKind.EXPIRED and is_plain(change.key) and self._is_new(change):
-                yield from messages_of(keyspace, "expired", decode_key(change.key).partition_key)
+                yield from messages_of(keyspace, "expired", decode_key(change.key).partition_part)
 
     def _is_new(self, change: KeyChange) -> bool:
         """Remember an expiry, and return whether it was unknown."""
