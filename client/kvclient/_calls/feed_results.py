@@ -28,7 +28,7 @@ class Change(Generic[KeyT, T]):
         expires_ms: The value's expiry time in milliseconds since 1970, or 0 if there is none.
         timestamp: The hybrid logical clock of the value's write.
         context: A put with this context replaces exactly this state.
-        error: The error that reading `value` raises, or None.
+        result: The `error` if there is one, and otherwise the `value`.
     """
 
     kind: Kind
@@ -39,8 +39,12 @@ class Change(Generic[KeyT, T]):
     expires_ms: int
     timestamp: int
     context: bytes
-    _value: T | None
-    error: KVError | None = field(default=None, compare=False)
+    result: T | KVError | None
+
+    @property
+    def error(self) -> KVError | None:
+        """The error that reading `value` raises, or None."""
+        return self.result if isinstance(self.result, KVError) else None
 
     @property
     def value(self) -> T | None:
@@ -49,14 +53,14 @@ class Change(Generic[KeyT, T]):
         Reading it raises the error that a `get` would raise, such as `DecodeError` or
         `MultipleValues`. The other changes of the page are not affected.
         """
-        if self.error is not None:
-            raise self.error
-        return self._value
+        if isinstance(self.result, KVError):
+            raise self.result
+        return self.result
 
     def __repr__(self) -> str:
         shown = {
-            "collection": self.collection, "key": self.key, "value": self._value, "type": self.type,
-            "expired": self.expired or None, "error": self.error,
+            "collection": self.collection, "key": self.key, "value": self.result, "type": self.type,
+            "expired": self.expired or None,
         }  # fmt: skip
         fields = (f"{name}={each!r}" for name, each in shown.items() if each is not None)
         return f"Change({self.kind!r}, {', '.join(fields)})"
@@ -87,7 +91,7 @@ def change_of(wire: pb.KeyChange, error: KVError | None) -> Change[bytes, bytes]
     kind = _KINDS[wire.kind]
     return Change(
         kind, wire.key, wire.collection or None, wire.type or None, wire.expired, wire.expires_ms,
-        wire.timestamp, wire.context, wire.value if kind == "put" and not error else None, error,
+        wire.timestamp, wire.context, error or (wire.value if kind == "put" else None),
     )  # fmt: skip
 
 
@@ -98,13 +102,13 @@ def decode_page(page: ChangePage[bytes, bytes], value_format: Format[T]) -> Chan
 
 
 def _decode(change: Change[Any, Any], value_format: Format[T]) -> Change[str, T]:
-    value = error = None
+    result: T | KVError | None
     try:
         decode_key(change.collection or b"")
         with value_format.decoding_siblings(key := decode_key(change.key)):
-            value = value_format.decode_found(key, change.value, None)
+            result = value_format.decode_found(key, change.value, None)
     except KVError as failure:
-        error = failure
+        result = failure
     key = change.key.decode(errors="surrogateescape")
     collection = change.collection and change.collection.decode(errors="surrogateescape")
-    return replace(change, key=key, collection=collection, _value=value, error=error)
+    return replace(change, key=key, collection=collection, result=result)

@@ -235,40 +235,6 @@ def _scan(parser: Parser) -> None:
     )
 
 
-def _watch(parser: Parser) -> None:
-    flags.cluster(parser)
-    flags.keyspace(parser)
-    flags.timeout(parser, 30.0)
-    parser.add_argument(
-        "prefix", type=key, nargs="?", default=b"", metavar="PREFIX",
-        help="only keys and collections with this prefix",
-    )  # fmt: skip
-    parser.add_argument(
-        "--snapshot", action="store_true",
-        help="print all existing keys first, unless the cursor file exists",
-    )  # fmt: skip
-    parser.add_argument(
-        "--cursor-file", type=Path, metavar="FILE",
-        help="continue from the cursor in this file, and update it after each page",
-    )  # fmt: skip
-    parser.add_argument(
-        "--shard", type=_shard, default=(0, 1), metavar="I/M",
-        help="only part I of M disjoint parts of the keyspace, counted from 0",
-    )  # fmt: skip
-    parser.add_argument(
-        "--until-caught-up", action="store_true", help="exit once all earlier writes are printed"
-    )
-    parser.set_defaults(collection=None)
-
-
-def _shard(text: str) -> tuple[int, int]:
-    """Parse the argument of --shard."""
-    index, _, shards = text.partition("/")
-    if not (index.isdecimal() and shards.isdecimal() and int(index) < int(shards)):
-        raise argparse.ArgumentTypeError(f"expected I/M with I below M, such as 0/4, got {text!r}")
-    return int(index), int(shards)
-
-
 def _conflicts(parser: Parser) -> None:
     flags.cluster(parser)
     parser.add_argument("--keyspace", metavar="NAME", help="only this keyspace (default: all)")
@@ -306,7 +272,6 @@ COMMANDS = {
     "range": Command(
         "Print keys and values of a collection, in order.", "data.ranges:show", _range
     ),
-    "watch": Command("Print the changes of keys as JSON Lines.", "data.watch:watch", _watch),
     "conflicts": Command(
         "List keys with concurrent versions.", "data.conflicts:conflicts", _conflicts
     ),

@@ -1,7 +1,8 @@
-"""The options of `kvnode import`, `export` and `save`."""
+"""The options of `kvnode import`, `export`, `save` and `watch`."""
 
 from __future__ import annotations
 
+import argparse
 from pathlib import Path
 
 from kvnode.cli import common_flags as flags
@@ -88,7 +89,42 @@ def _save(parser: Parser) -> None:
     flags.jobs(parser)
 
 
+def _watch(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 30.0)
+    parser.add_argument(
+        "prefix", type=key, nargs="?", default=b"", metavar="PREFIX",
+        help="only keys and collections with this prefix",
+    )  # fmt: skip
+    parser.add_argument(
+        "--snapshot", action="store_true",
+        help="print all existing keys first, unless the cursor file exists",
+    )  # fmt: skip
+    parser.add_argument(
+        "--cursor-file", type=Path, metavar="FILE",
+        help="continue from the cursor in this file, and update it after each page",
+    )  # fmt: skip
+    parser.add_argument(
+        "--shard", type=_shard, default=(0, 1), metavar="I/M",
+        help="only part I of M disjoint parts of the keyspace, counted from 0",
+    )  # fmt: skip
+    parser.add_argument(
+        "--until-caught-up", action="store_true", help="exit once all earlier writes are printed"
+    )
+    parser.set_defaults(collection=None)
+
+
+def _shard(text: str) -> tuple[int, int]:
+    """Parse the argument of --shard."""
+    index, _, shards = text.partition("/")
+    if not (index.isdecimal() and shards.isdecimal() and int(index) < int(shards)):
+        raise argparse.ArgumentTypeError(f"expected I/M with I below M, such as 0/4, got {text!r}")
+    return int(index), int(shards)
+
+
 COMMANDS = {
+    "watch": Command("Print the changes of keys as JSON Lines.", "exports.watch:watch", _watch),
     "import": Command(
         "Store a CSV, TSV or JSON file, or a Redis database.",
         "exports.importing:import_rows",

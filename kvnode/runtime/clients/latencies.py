@@ -31,8 +31,8 @@ OPERATIONS = (
     "get", "put", "delete", "increment", "touch", "conditional", "get_latest", "list", "restore",
     "redis_read", "redis_write", "redis_other",
 )  # fmt: skip
-OUTCOMES = ("ok", *(code.name.lower() for code in ErrorCode if code <= ErrorCode.INTERNAL))
-"""Outcome labels, indexed by error code. Index 0 is success. The change feed is not timed."""
+OUTCOMES = ("ok", *(code.name.lower() for code in ErrorCode))
+"""Outcome labels, indexed by error code. Index 0 is success."""
 
 
 class LatencyHistogram:
