@@ -217,7 +217,7 @@ def _altered(
         if "feed_s" in settings:
             raise InvalidChange(
                 f"keyspace {now.name} needs its feed for Redis's `expired` notifications: "
-                "remove the flags x and A from notify_keyspace_events first"
+                "first set notify_keyspace_events without the flags x and A"
             )
         now = replace(now, feed_s=EXPIRIES_FEED_S)
     if bool(now.feed_s) != bool(keyspace.feed_s):

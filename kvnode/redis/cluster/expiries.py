@@ -90,7 +90,7 @@ class ExpiryAnnouncer:
 
     def _is_new(self, change: KeyChange) -> bool:
         """Remember an expiry, and return whether it was unknown."""
-        identity = hash((change.key, change.state.timestamp, change.state.expires_ms))
+        identity = hash((change.key, change.state.expires_ms))
         if identity in self._announced:
             return False
         self._announced[identity] = None

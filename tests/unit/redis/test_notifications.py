@@ -183,7 +183,7 @@ def test_user_who_may_only_write_causes_exact_events_but_cannot_set_the_flags():
 @pytest.mark.slow
 async def test_expiries_of_every_type_are_announced_once_and_also_after_a_flush(site):
     db, subscriber = await subscribed(site, "Ex")
-    writes = parsed("SET a 1; INCR c; HSET h f 1; RPUSH l 1; ZADD z 1 m")
+    writes = parsed("SET a 1; SET b 1 NX; INCR c; HSET h f 1; RPUSH l 1; ZADD z 1 m")
     for first in ("PING", "PING", "FLUSHDB"):
         await db.pipeline(first, "SET deleted 1 EX 900", "DEL deleted", "SADD s 1")
         await db.pipeline("MULTI", "PEXPIRE s 900000", "SREM s 1", "EXEC")
@@ -195,8 +195,8 @@ async def test_expiries_of_every_type_are_announced_once_and_also_after_a_flush(
 
 @pytest.mark.threshold("kvnode.redis.cluster.expiries.REMEMBERED_EXPIRIES", lowered=True)
 async def test_repeats_in_the_feed_are_dropped_while_they_are_remembered(site, monkeypatch):
-    def expiry(key, timestamp):
-        state = GetResult(0, None, b"", timestamp, 0, None, 1_000)
+    def expiry(key, expires_ms):
+        state = GetResult(0, None, b"", 1, 0, None, expires_ms)
         return KeyChange(encode_key("default", key), ChangeKind.EXPIRED, state)
 
     a, b, a_again = expiry(b"a", 1), expiry(b"b", 1), expiry(b"a", 2)
