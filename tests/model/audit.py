@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.model.clients import NEW
-from tests.model.reading import rows_of
+from tests.model.reading import contents_of
 from tests.model.reference.copies import Contents, check_contents
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Settings
@@ -15,14 +15,9 @@ from tests.model.world import World
 
 def compare_keyspace(world: World, keyspace: str, r: int | None = None) -> Contents:
     """Compare every key, value and expiry of a keyspace; return what it holds."""
-
-    def read(space, timeout):
-        contents = {b"": rows_of(space.rows(r=r, timeout=timeout))}
-        for name in space.collections(r=r, timeout=timeout):
-            contents[name] = rows_of(space.collection(name).rows(r=r, timeout=timeout))
-        return contents
-
-    contents, attempt = world.caller.read(NEW, Place(keyspace), read)
+    contents, attempt = world.caller.read(
+        NEW, Place(keyspace), lambda space, timeout: contents_of(space, r=r, timeout=timeout)
+    )
     check_contents(world.model, keyspace, b"", contents, attempt)
     compare_typed_keys(world, keyspace)
     return contents
@@ -41,6 +36,8 @@ def audit(world: World) -> None:
     contested = {(Place(each.keyspace, each.collection), each.key) for each in conflicts}
     for keyspace in world.layout.keyspaces:
         contents = compare_keyspace(world, keyspace, r=1)
+        if world.is_this_version:
+            world.consumers.compare(keyspace, contents)
         for place in world.model.places_of(keyspace):
             found = dict(contents.get(place.collection, ()))
             for key in world.model.places[place]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import kvclient
+from tests.model.reference.copies import Contents
 from tests.model.reference.versions import PRESENT, Observation, expiry_at
 
 
@@ -45,3 +46,11 @@ def rows_of(listing: Iterator[Any], most: int | None = None) -> list[tuple[Any, 
         else:
             rows.append((row[0], Observation.of(row[1])))
     return rows
+
+
+def contents_of(space: Any, **options: Any) -> Contents:
+    """Return the rows of a keyspace and of each of its collections."""
+    contents = {b"": rows_of(space.rows(**options))}
+    for name in space.collections(**options):
+        contents[name] = rows_of(space.collection(name).rows(**options))
+    return contents

@@ -16,6 +16,7 @@ from kvclient.testing.process import command_found
 from tests.model.calls import Caller, is_transient
 from tests.model.clients import NEW, Clients, EventLoop
 from tests.model.commands import CommandProcess
+from tests.model.consumers import Consumers
 from tests.model.health import Health
 from tests.model.redis_clients import RedisClients
 from tests.model.reference.copies import Contents, Snapshot
@@ -105,6 +106,7 @@ class World:
         self.typed_backup: dict[str, dict[bytes, TypedKey]] = {}
         self.is_this_version = kvnode is None
         self.has_conditional_writes = False
+        self.consumers = Consumers(self)
 
     def seeds(self) -> list[str]:
         return [self.cluster.node(node).address for node in self.layout.members]
@@ -152,5 +154,6 @@ class World:
 
     def end_step(self) -> None:
         self.may_be_behind |= self.layout.impaired
+        self.consumers.on_step()
         self.clients.disconnect(NEW)
         self.health.check()

@@ -712,3 +712,28 @@ def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
     until(lambda: "n3" not in nodes.local.running(), what="the exit of the downgraded node")
     assert "in which a keyspace has isolate_commands = false" in nodes.log("n3")
     assert_no_node_crashed(nodes, ["n1", "n2"])
+
+
+def test_a_cluster_that_was_refused_a_feed_during_its_upgrade_can_return_to_0_3_0(
+    released: Released, trees: Trees
+) -> None:
+    nodes = released("0.3.0", settings=NO_SUSPICION)
+    old, kinds = nodes.local, RELEASES["0.3.0"].kinds
+    for name in nodes.ids:
+        with (
+            nodes.client(timeout=60) as db,
+            pytest.raises(kvclient.Unavailable, match=r"0\.4\.0 or later on every node"),
+        ):
+            db.alter_keyspace("default", feed=60)
+        assert {nodes.status(each).epoch for each in nodes.ids} == {1}
+        upgrade(nodes, name)
+    run(TODAY.client(nodes.seeds, "write", *kinds))
+    run_today(nodes, "keyspace", "create", "orders2")  # The command also rewrites cluster.toml.
+    for name in nodes.ids:
+        nodes.stop(name)
+        nodes.local = old
+        nodes.start(name)
+        nodes.wait_linked()
+    assert set(versions(nodes).values()) == {"0.3.0"}
+    run(trees("0.3.0").client(nodes.seeds, "check", *kinds))
+    assert_no_node_crashed(nodes)

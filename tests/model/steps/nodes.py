@@ -210,6 +210,10 @@ class Converge(Step):
 
         world.wait_until("all replicas have moved", moving)
         world.wait_until("the cluster has converged", lambda: world.admin.wait_converged(3.0))
+        if world.is_this_version:
+            # Reading the feed writes too, because it completes undecided conditional writes.
+            world.consumers.catch_up()
+            world.wait_until("the cluster has converged", lambda: world.admin.wait_converged(3.0))
         world.model.converge(time.time())
         audit(world)
         world.health.end_expectations()
