@@ -24,7 +24,7 @@ from kvnode.core.replica.journal_format import blocks_after, decode_block, last_
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import CLIENT_SCAN_TAG
 
-READ_BLOCKS = 1_024
+READ_BLOCKS = 512
 """The most blocks that one request reads. The consumer continues with another request."""
 DECODED_BYTES = 1 << 18
 """A response ends once blocks of this size have been decoded for it."""

@@ -121,8 +121,8 @@ class Journal:
 
     @property
     def size(self) -> int:
-        """The bytes of all stored entries."""
-        return sum(each.size for each in self.keyspaces.values())
+        """The bytes of all stored entries. Any thread may read this."""
+        return sum(each.size for each in [*self.keyspaces.values()])
 
     def load(self, states: Iterable[tuple[bytes, bytes]], topology: Topology) -> None:
         """Continue from the stored pairs whose keys begin with STATE."""

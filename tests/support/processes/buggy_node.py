@@ -23,6 +23,7 @@ from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import job_of_request
+from kvnode.core.journal.expiry import ExpiryScan
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.node import Node
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
@@ -44,6 +45,7 @@ COMPONENTS = {
     JobName.CLEANUP: KeyspaceCleanup,
     JobName.TREE_REBUILD: TreeRebuilder,
     JobName.SUMMARIES: SummaryCache,
+    JobName.FEED: ExpiryScan,
 }
 """The bug that is named after a job deletes all of the node's data, and then raises an exception.
 If the node used anything from that turn, the data would be gone."""
