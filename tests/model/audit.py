@@ -36,7 +36,7 @@ def audit(world: World) -> None:
     contested = {(Place(each.keyspace, each.collection), each.key) for each in conflicts}
     for keyspace in world.layout.keyspaces:
         contents = compare_keyspace(world, keyspace, r=1)
-        if world.is_this_version:
+        if world.follows_feeds:
             world.consumers.compare(keyspace, contents)
         for place in world.model.places_of(keyspace):
             found = dict(contents.get(place.collection, ()))

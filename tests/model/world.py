@@ -54,6 +54,7 @@ class World:
         is_this_version: False for another version, which may have neither conditional writes nor
             the Redis protocol.
         has_conditional_writes: the cluster has answered its first conditional call.
+        follows_feeds: the step FollowFeeds has run.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class World:
         self.typed_backup: dict[str, dict[bytes, TypedKey]] = {}
         self.is_this_version = kvnode is None
         self.has_conditional_writes = False
+        self.follows_feeds = False
         self.consumers = Consumers(self)
 
     def seeds(self) -> list[str]:

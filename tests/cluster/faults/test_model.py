@@ -11,6 +11,7 @@ from tests.model.reference.layout import Layout
 from tests.model.replay import parse_steps
 from tests.model.runner import Runner
 from tests.model.steps.base import STEP_TYPES
+from tests.model.steps.feeds import FollowFeeds
 from tests.model.steps.keys import Put, PutMany
 from tests.model.steps.typed import KEYS as TYPED_KEYS
 from tests.support.scale import is_soak, lasting
@@ -53,7 +54,40 @@ def test_the_quick_seed_uses_every_step_and_needs_anti_entropy():
 def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
     runner = Runner(shrink_s=60)
     steps = runner.steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)
+    steps.remove(FollowFeeds())  # It would add a tenth to the time. The next test covers it.
     check(runner, steps, tmp_path, f"seed {QUICK_SEED}")
+
+
+@pytest.mark.slow
+def test_the_views_of_feed_consumers_equal_the_store_through_faults_and_a_join(tmp_path):
+    steps = parse_steps(
+        """
+        FollowFeeds()
+        CreateKeyspace(keyspace='red', settings={'resolve': 'siblings'})
+        PutMany(collection='large', count=200)
+        Put(key='k0')
+        Put(key='k1', ttl=4)
+        Converge()
+        Put(keyspace='red', key='k0', size=3000000)
+        Update(keyspace='red', key='k1')
+        PutIf(key='key:0')
+        TypedAdd(key='typed:set0')
+        Kill(node='n1')
+        Delete(key='k0')
+        Increment(key='count:0', by=7)
+        Touch(key='count:0', ttl=4)
+        Converge()
+        PutMany(collection='large', first=150, count=100, tag=1)
+        RedisFlush(keyspace='red')
+        ChangeMembers(joining='n4')
+        Put(keyspace='red', key='k2')
+        Increment(key='count:1')
+        """
+    )
+    result = Runner().run(steps, tmp_path)
+    assert result.failure is None
+    assert len(result.steps) == len(steps) + 1
+    assert result.notes["feeds compared"] == 6
 
 
 @pytest.mark.slow

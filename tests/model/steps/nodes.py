@@ -210,7 +210,7 @@ class Converge(Step):
 
         world.wait_until("all replicas have moved", moving)
         world.wait_until("the cluster has converged", lambda: world.admin.wait_converged(3.0))
-        if world.is_this_version:
+        if world.follows_feeds:
             # Reading the feed writes too, because it completes undecided conditional writes.
             world.consumers.catch_up()
             world.wait_until("the cluster has converged", lambda: world.admin.wait_converged(3.0))

@@ -18,6 +18,7 @@ from kvnode.core.replica.journal_format import JOURNAL, STATE
 from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.ring.topology import Durability
 from kvnode.core.settings import Limits
+from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
 from kvnode.core.writes.touch import Touch
 from kvproto.reserved import HIDDEN_KEY_MARK
@@ -237,6 +238,18 @@ def test_each_sibling_that_expires_is_journaled_as_a_new_state():
     cluster.advance(4)
     first, second = read(cluster, end).entries
     assert first.fingerprint != second.fingerprint
+
+
+def test_the_expiry_of_a_counter_is_journaled():
+    cluster = start()
+    write_id = (cluster.wall_ms // 60_000 << 37).to_bytes(8) + (1).to_bytes(8)
+    cluster.run(
+        cluster.write_request(Increment(b"1", cluster.wall_ms + 1_500), A, write_id=write_id)
+    )
+    (written,) = read(cluster).entries
+    cluster.advance(3)
+    (expired,) = read(cluster, written.position).entries
+    assert expired.fingerprint != written.fingerprint
 
 
 def test_a_renewed_ttl_is_journaled_at_its_new_expiry_only():
