@@ -23,6 +23,7 @@ from bench import (
     data_types,
     driver,
     failover,
+    feed,
     growth,
     isolation,
     overload,
@@ -239,6 +240,16 @@ def isolation_cost(arguments: argparse.Namespace) -> int:
     return _show_rows("isolation", arguments, rows)
 
 
+def change_feed(arguments: argparse.Namespace) -> int:
+    """Print the cost, the throughput and the delay of the change feed, with their targets."""
+    rows = feed.measure(
+        arguments.systems, baseline=arguments.baseline, in_flight=arguments.in_flight,
+        keys=arguments.keys, seconds=arguments.seconds, rounds=arguments.rounds,
+        parent=arguments.dir,
+    )  # fmt: skip
+    return _show_rows("feed", arguments, rows)
+
+
 def under_overload(arguments: argparse.Namespace) -> int:
     """Print the outcomes of puts on throttled nodes, for each number of writers."""
     rows = overload.measure(
@@ -313,6 +324,7 @@ _DOES = {
     "single": single_operations,
     "cas": compare_and_set,
     "isolation": isolation_cost,
+    "feed": change_feed,
     "overload": under_overload,
     "resp": redis_protocol,
     "types": typed_keys,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from bench import cas, data_types, profiler
+from bench import cas, data_types, feed, profiler
 from bench.compare import FIGURES
 from bench.target import SYSTEMS
 from kvnode.bench import keys
@@ -97,6 +97,18 @@ def _add_resp(parser: argparse.ArgumentParser) -> None:
 
 def _add_isolation(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--baseline", metavar="PATH", help="the kvnode command of another version")
+    _add_resp(parser)
+
+
+def _add_feed(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--systems", type=_several(_word(feed.SYSTEMS)), default=["kvnode"], metavar="kvnode,etcd"
+    )
+    parser.add_argument(
+        "--baseline", type=Path, metavar="CHECKOUT", help="compare Python calls per put with it"
+    )
+    parser.add_argument("--in-flight", type=_positive, default=128, metavar="N")
+    parser.add_argument("--keys", type=_positive, default=10_000, metavar="N")
     _add_resp(parser)
 
 
@@ -351,6 +363,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "single": ("measure each kind of operation with one request in flight", _add_single),
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
     "isolation": ("measure what isolation costs Redis commands", _add_isolation),
+    "feed": ("measure the cost, throughput and delay of the change feed", _add_feed),
     "overload": ("measure puts on nodes with a CPU quota", _add_overload),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),

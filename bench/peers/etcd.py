@@ -9,7 +9,7 @@ that was read, retried until it succeeds.
 from __future__ import annotations
 
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
 
 import aetcd
@@ -136,6 +136,11 @@ class Etcd(Peer):
             compare=[], success=[has.get(key) for key in keys], failure=[]
         )
         return [one[0][0] if one else None for one in found]
+
+    async def watch(self, prefix: bytes) -> AsyncIterator[bytes]:
+        """Start to watch a prefix, and return an iterator of the keys that change."""
+        events = await self._db.watch_prefix(prefix)
+        return (event.kv.key async for event in events)
 
     async def close(self) -> None:
         """Disconnect."""

@@ -67,6 +67,7 @@ def test_caught_up_never_precedes_an_event():
     "kvnode.core.feed.key_reads.READS_MAX",
     "kvnode.core.feed.page.RECENT_MAX",
 )
+@pytest.mark.slow
 def test_a_page_reads_each_key_from_one_quorum_in_few_batches():
     cluster = feed_cluster()
     consumer = Consumer(cluster)
@@ -80,6 +81,7 @@ def test_a_page_reads_each_key_from_one_quorum_in_few_batches():
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
+@pytest.mark.slow
 def test_a_page_is_limited_in_bytes(snapshot):
     cluster = feed_cluster()
     consumer = Consumer(cluster, snapshot=snapshot)
@@ -139,6 +141,7 @@ def test_an_abandoned_call_stops_waiting():
     assert cluster[1].node.feed.due_at is None
 
 
+@pytest.mark.slow
 def test_an_idle_prefix_keeps_its_cursor_while_the_cursor_of_an_absent_consumer_expires():
     cluster = feed_cluster(feed_s=5)
     idle, absent = Consumer(cluster, prefix=b"idle"), Consumer(cluster)

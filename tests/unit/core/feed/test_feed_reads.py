@@ -18,6 +18,8 @@ from tests.support.core.conditional import PARTITION, attempt, call, result_of
 from tests.support.core.feed import Consumer, feed_cluster, key, values
 from tests.unit.core.builders import KEY
 
+pytestmark = pytest.mark.slow
+
 
 def writes(sender, receiver, message):
     return isinstance(message, ReplicaWrite)
