@@ -36,7 +36,7 @@ from kvnode.core.replica.journal import state_fingerprint
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.paxos_note import is_proposal
-from kvnode.core.versions.record import decode
+from kvnode.core.versions.record import decode, only_extension
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.table import ruling_proposal, type_of
 from kvnode.core.writes.conditional import Conditional
@@ -180,6 +180,8 @@ class KeyReads:
 
 def shows_proposal(key: StorageKey, data: bytes, result: GetResult) -> bool:
     """Return whether the result of reading a record is a conditional write."""
+    if (extension := only_extension(data)) is not None:
+        return is_proposal(extension)
     record = decode(key, data, is_verified=True)
     if type_of(record).is_convergent:
         return ruling_proposal(record) is not None

@@ -56,6 +56,7 @@ from kvnode.core.quorum.strict_read import (
 from kvnode.core.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import at_common_instant, earliest
 from kvnode.core.versions.dvvset import Record
@@ -63,6 +64,7 @@ from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
+_QuorumCache = dict[tuple[Partition, str, int], tuple[Quorum, ...]]
 _GENERAL_READS = (ReadOp, StrictRead)
 
 
@@ -70,8 +72,8 @@ class Coordinator:
     """The reads and writes that one node coordinates. It also implements `ReadEffects`."""
 
     __slots__ = (
-        "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_replica", "_writes",
-        "conditional", "direct",
+        "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_quorums", "_replica",
+        "_writes", "conditional", "direct",
     )  # fmt: skip
 
     def __init__(
@@ -100,6 +102,8 @@ class Coordinator:
         )  # fmt: skip
         self._hedging = Hedging(limits)
         self._own_reads: list[ReplicaRead] = []
+        self._quorums: tuple[Topology, _QuorumCache] = replica.topology, {}
+        """The quorums of strict reads in one topology, by partition, keyspace and generation."""
         self.direct = DirectReader(self._ops, replica, cluster_key)
 
     @property
@@ -225,9 +229,11 @@ class Coordinator:
             self._start_read(origin, request, None)
 
     def on_strict_gets(self, origin: int, gets: Iterable[StrictGet]) -> None:
-        """Start strict reads of one keyspace (kvnode.core.quorum.strict_read)."""
+        """Start strict reads (kvnode.core.quorum.strict_read)."""
         ops, replica = self._ops, self._replica
-        quorums: dict[Partition, tuple[Quorum, ...]] = {}
+        if self._quorums[0] is not replica.topology:
+            self._quorums = replica.topology, {}
+        topology, quorums = self._quorums
         for get in gets:
             request = ops.with_current_keyspace(get.request)
             if refusal := refuse(
@@ -236,9 +242,10 @@ class Coordinator:
             ):  # fmt: skip
                 ops.answer(origin, refusal)
                 continue
-            if (partition := replica.trees.partition_of(request.key)) not in quorums:
-                quorums[partition] = quorums_of(replica.topology, partition, request.keyspace)
-            self._start_strict(origin, get, request, quorums[partition])
+            partition, keyspace = replica.trees.partition_of(request.key), request.keyspace
+            if (name := (partition, keyspace.name, keyspace.generation)) not in quorums:
+                quorums[name] = quorums_of(topology, partition, keyspace)
+            self._start_strict(origin, get, request, quorums[name])
 
     def on_writes(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start the writes that arrived in one frame.

@@ -45,13 +45,15 @@ class StrictGet:
 
 def source_quorums(get: StrictGet, holders: Sequence[NodeNumber]) -> list[Quorum]:
     """Return a quorum of one for each group of sources that still replicates the key."""
+    if len(get.sources) == 1 and {*holders} <= {*get.sources[0]}:
+        return []  # Every replica has the state, as is usual for a consumer that is catching up.
     groups = [tuple([node for node in nodes if node in holders]) for nodes in get.sources]
     return [Quorum(nodes, 1) for nodes in groups if nodes]
 
 
 def put_first(reachable: list[NodeNumber], quorums: Sequence[Quorum], r: int) -> bool:
     """Move the nodes that the quorums need to the front. Return whether the first r meet all."""
-    if _are_met(quorums, reachable[:r]):
+    if not quorums or _are_met(quorums, reachable[:r]):
         return True
     reachable.sort(key=lambda node: -sum(node in quorum.nodes for quorum in quorums))
     return _are_met(quorums, reachable[:r])

@@ -274,6 +274,14 @@ def has_typed_version(data: bytes) -> bool:
     return any(data[end - _TYPE_BACK : end - data[1] * META.size : -META.size])
 
 
+def only_extension(data: bytes) -> bytes | None:
+    """Return the extension of a verified record's only version, or None if it has siblings."""
+    if data[1] != 1:
+        return None
+    length, extra, _ = _LENGTHS.unpack_from(data, metadata_end(data) - META.size + _LENGTHS_AT)
+    return data[len(data) - length - extra : len(data) - length]
+
+
 def expiry_of(data: bytes) -> int:
     """Return the expiry of a verified record's value, in ms since 1970.
 
