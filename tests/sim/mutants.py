@@ -23,7 +23,13 @@ from itertools import repeat
 from tests.sim.bugs.planted import Mutant, noted, planted
 from tests.sim.bugs.registry import MUTANTS, SEEDED
 from tests.sim.run import run
-from tests.sim.workloads.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, TYPED_SEEDS, generate
+from tests.sim.workloads.generate import (
+    CLEANUP_SEEDS,
+    CONDITIONAL_SEEDS,
+    FEED_SEEDS,
+    TYPED_SEEDS,
+    generate,
+)
 
 SEEDS = 200
 """Every mutant must be found within this many seeds."""
@@ -144,6 +150,7 @@ def _parser() -> argparse.ArgumentParser:
         ("conditional", CONDITIONAL_SEEDS, "conditional writes"),
         ("cleanup", CLEANUP_SEEDS, "counter cleanup"),
         ("typed", TYPED_SEEDS, "the data types"),
+        ("feed", FEED_SEEDS, "the change feed"),
     ):
         text = f"the mutants and plans of {subject}"
         flag = f"--{topic}"

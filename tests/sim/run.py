@@ -416,10 +416,11 @@ class Running:
             (item.keyspace, key.encode())
             for item in self.plan.operations
             for key in (item.key, *item.beside)
-            if not item.commands
+            if not item.commands and item.kind != "consume"
         }
         keys = sorted(named)
         self.world.watch.conditional.check_histories()
+        self.workloads.feed.check_healed()
         if self.workloads.cleanup.calls:  # Cleanup must end before two full reads can agree.
             self.workloads.cleanup.check_healed(end_well(self.world, ()))
         if self.workloads.typed.histories:
@@ -431,3 +432,4 @@ class Running:
         self.world.passing.read_all()
         if self.plan.drains:
             drain_a_voter(self.world, keys)
+        self.workloads.feed.check_healed()  # Reaping and cleanup have changed the store since.

@@ -165,9 +165,10 @@ class Answers:
         if read.value is not None and all(write.outcome == NOT_APPLIED for write in written):
             message = f"{brief_value(read.value)} is read, and was called not applied"
             self._watch.fail("6-not-applied-unseen", read.key, message)
-        self._watch.require(read.key, partial(self._find_anomaly, read))
+        self._watch.require(read.key, partial(self.find_anomaly, read))
 
-    def _find_anomaly(self, read: Read, granted: Granted) -> Finding | None:
+    def find_anomaly(self, read: Read, granted: Granted) -> Finding | None:
+        """Return the rule that a read's result breaks despite the granted excuses, if any."""
         history = self._watch.of(read.key)
         known_by_us = read.began_us if self._must_know_touches(history, read, granted) else 0
         candidates = self._candidates(history, read, known_by_us, granted)

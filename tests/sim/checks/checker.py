@@ -79,7 +79,7 @@ KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
     Family.CONFLICT_LOG: key_of,
 }
 """For each column family whose entries belong to a key, the function that extracts the key."""
-_OpenRequest = tuple[ClientWrite | ClientGet, Read | None]
+_OpenRequest = tuple[ClientWrite | ClientGet, Read | None, int]
 
 
 class Watch:
@@ -88,6 +88,10 @@ class Watch:
     def __init__(self, cluster: Cluster) -> None:
         self.writes: list[Write] = []
         self.reads: list[Read] = []
+        self.acknowledgements: list[tuple[Write, int, int]] = []
+        """Each acknowledged attempt of a write, with the times of its request and its response."""
+        self.gone: set[NodeNumber] = set()
+        """The members whose machines were declared lost."""
         self.healed_us: int | None = None
         """The time since which no fault is active and no hint is pending."""
         self.is_unsafe = False
@@ -169,6 +173,7 @@ class Watch:
     def on_gone(self, node: NodeNumber) -> None:
         """Handle the permanent loss of a machine and its disk. Its replacement starts empty."""
         self.steps.on_gone(node)
+        self.gone.add(node)
         for key in self.stores.kept_by(node):
             self._note_loss(key)
 
@@ -324,7 +329,7 @@ class Watch:
             self._cluster.passing.on_request(request)
             self.cleanup.on_request(request)
         if self._cluster.is_unchecked(request.key):
-            self._open_requests[node, session, request.id] = (request, None)
+            self._open_requests[node, session, request.id] = (request, None, self._cluster.now_us)
             return
         if isinstance(request, ClientWrite):
             self.steps.offer(node, request.key, request.write_id)
@@ -336,11 +341,11 @@ class Watch:
                     self.of(write.key).expiring[write] = None
         else:
             read = Read(request.key, self._cluster.now_us, r=request.r)
-        self._open_requests[node, session, request.id] = (request, read)
+        self._open_requests[node, session, request.id] = (request, read, self._cluster.now_us)
 
     def on_answer(self, node: NodeNumber, session: int, result: Result) -> None:
         """Check a response that a node sends to a client."""
-        request, read = self._open_requests.pop((node, session, result.id), (None, None))
+        request, read, at_us = self._open_requests.pop((node, session, result.id), (None, None, 0))
         if request is None:
             return
         if isinstance(request, ClientGet):
@@ -351,6 +356,7 @@ class Watch:
         if isinstance(request, ClientWrite) and isinstance(result, PutResult):
             write = self.writes_by_id.get(request.write_id)
             if write is not None:
+                self.acknowledgements.append((write, at_us, self._cluster.now_us))
                 self.answers.on_acknowledged(write, request.write_id, result)
                 if (node, result._replace(id=0)) not in self._judged:
                     self.answers.on_put_result(node, write, request.write_id, request.w, result)

@@ -44,11 +44,11 @@ class ConditionalChecks:
         self.has_faults = False
         """Whether any fault has had an effect so far."""
         self._cluster = cluster
-        self._calls: dict[StorageKey, list[ConditionalCall]] = {}
+        self.calls: dict[StorageKey, list[ConditionalCall]] = {}
 
     def began(self, call: ConditionalCall) -> None:
         """Record a call that has begun."""
-        self._calls.setdefault(call.key, []).append(call)
+        self.calls.setdefault(call.key, []).append(call)
 
     def ended(self, call: ConditionalCall, outcome: str) -> None:
         """Record a call's outcome, and check what can be checked without the whole history."""
@@ -67,14 +67,14 @@ class ConditionalChecks:
 
     def check_histories(self) -> None:
         """Check that each key without plain writes has a linearizable history so far."""
-        for key in self._calls:
+        for key in self.calls:
             if not is_mixed(key):
                 self._cluster.watch.require(key, partial(self._check_history, key))
 
     def _check_history(self, key: StorageKey, granted: Granted) -> Finding | None:
         if self.steps.may_have_lost_all(granted):
             return None
-        watch, calls = self._cluster.watch, self._calls[key]
+        watch, calls = self._cluster.watch, self.calls[key]
         if Excuse.UNDETECTED_ROLLBACK in granted and key in self.steps.outdated_vote_us:
             calls = _as_of(calls, self.steps.outdated_vote_us[key])
         skew_ms = watch.ahead_ms + watch.lag_ms if Excuse.EXPIRY_CLOCK_SKEW in granted else 0
@@ -87,7 +87,7 @@ class ConditionalChecks:
 
     def _check_value(self, key: StorageKey, value: bytes, began_us: int, *, is_plain: bool) -> None:
         """Check that a value was written, and had not been replaced when its reader began."""
-        watch, calls = self._cluster.watch, self._calls.get(key, [])
+        watch, calls = self._cluster.watch, self.calls.get(key, [])
         plain = watch.of(key).writes
         sources = [
             write for write in plain if write.value == value and write.outcome != NOT_APPLIED
@@ -169,7 +169,7 @@ class ConditionalChecks:
         return any(
             call.began_us <= write.ended_us
             and (call.result is None or write.began_us <= call.ended_us)
-            for call in self._calls.get(write.key, ())
+            for call in self.calls.get(write.key, ())
         )
 
     def has_siblings(self, key: StorageKey) -> bool:
@@ -189,7 +189,7 @@ class ConditionalChecks:
         """Find a record of a deleted or expired key that is due to be reaped."""
         cluster = self._cluster
         due_ms = cluster.wall_ms + _SOON_MS - cluster.limits.max_skew_ms
-        for key in self._calls:
+        for key in self.calls:
             for node in cluster.hosts:
                 record = self._record(node, key)
                 is_due = record.versions and all(

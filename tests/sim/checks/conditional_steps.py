@@ -71,6 +71,8 @@ class Proposal:
     winners: list[ConditionalCall]
     """The writes that succeed in it, and had not succeeded in an ancestor."""
     accepted_by: set[NodeNumber] = field(default_factory=set)
+    shown_by: set[NodeNumber] = field(default_factory=set)
+    """The replicas that held it when they granted its ballot again, perhaps after a repair."""
 
     @property
     def rank(self) -> tuple[Ballot, Dot]:
@@ -173,7 +175,7 @@ class ConditionalSteps:
     def _on_accepted(self, node: NodeNumber, proposal: Proposal) -> None:
         known = self._keys[proposal.key]
         proposal.accepted_by.add(node)
-        if proposal in known.acknowledged or not self._has_quorums(proposal):
+        if proposal in known.acknowledged or not self._has_quorums(proposal, proposal.accepted_by):
             return
         known.acknowledged.append(proposal)
         new, known.chosen = proposal.lineage & ~known.chosen, known.chosen | proposal.lineage
@@ -182,7 +184,7 @@ class ConditionalSteps:
             if other.bit & new and not is_mixed(other.key):
                 self._on_chosen(other)
 
-    def _has_quorums(self, proposal: Proposal) -> bool:
+    def _has_quorums(self, proposal: Proposal, nodes: set[NodeNumber]) -> bool:
         topology = self._cluster.epochs.get(split_ballot(proposal.rank[0])[0], self._cluster.born)
         partition = self._cluster.partition_of(proposal.key)
         keyspace, transfer = (
@@ -193,7 +195,7 @@ class ConditionalSteps:
             for n, r, w in filter(None, (keyspace.numbers, keyspace.other)):
                 replicas = {*row[:n]} - {VACANT}
                 needed = min(len(replicas), max(r, w, len(row[:n]) // 2 + 1))
-                if len(replicas & proposal.accepted_by) < needed:
+                if len(replicas & nodes) < needed:
                     return False
         return True
 
@@ -208,6 +210,15 @@ class ConditionalSteps:
             if self._won.setdefault(call, proposal) is not proposal:
                 self.report("12-wins-once", call.key, f"{call.describe()} takes effect twice")
             self.on_ended(call)
+
+    def is_chosen(self, key: StorageKey, timestamp: int) -> bool:
+        """Return whether a proposal with this version of a key has been chosen."""
+        known = self._keys.get(key, _KeyProposals())
+        return any(
+            one.bit & known.chosen or self._has_quorums(one, one.accepted_by | one.shown_by)
+            for one in known.by_dot.values()
+            if one.version.timestamp == timestamp
+        )
 
     def on_ended(self, call: ConditionalCall) -> None:
         """Check that a write has not taken effect if it was reported as failed."""
@@ -247,11 +258,19 @@ class ConditionalSteps:
                 if not host.is_member:
                     continue  # The checker does not follow this machine's disk.
                 self._on_granted(source, request)
+                if not is_write:
+                    self._note_shown(source, request, message.record)
             if is_write and (proposal := self._accepts.get((target, number))) is not None:
                 if (proposal.key, proposal.version.dot) in self._unsynced.get(source, ()):
                     text = f"node {source} accepts {brief_version(proposal.version)} before a sync"
                     self._cluster.fail(proposal.key, text, name="12-promises-kept")
                 self._on_accepted(source, proposal)
+
+    def _note_shown(self, node: NodeNumber, request: _Request, data: bytes) -> None:
+        known = self._keys.get(request.key, _KeyProposals())
+        for version in self.decoded(request.key, data or None).versions:
+            if version.dot in known.by_dot and ballot_of(version) == request.ballot:
+                known.by_dot[version.dot].shown_by.add(node)
 
     def _note_vote(self, host: Host, key: StorageKey) -> None:
         if self._outdated.get(host) == host.incarnation.proposer.voter.store_id:

@@ -50,8 +50,7 @@ def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
     # These clients have the default bounds, so their sessions remember every read.
     readers = [Client(world, READERS + number) for number in range(2)]
     let_end(world, lambda: not world.watch.is_awaiting and not busy(world))
-    wait_until(world, lambda: _describe_hints(world), "8-nothing-waits")
-    wait_until(world, lambda: misplaced(world), "10-only-owners-hold")
+    let_data_arrive(world)
     world.watch.healed_us = world.now_us
     for _ in range(2):  # replicas reap independently, at different times
         wait_until(world, lambda: describe_differences(world, world.hosts), "8-owners-equal")
@@ -69,6 +68,12 @@ def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
         _let_repairs_end(world)
     check_full(world)
     return readers[0]
+
+
+def let_data_arrive(world: Cluster) -> None:
+    """Run until all hints are delivered and all rebalancing is over."""
+    wait_until(world, lambda: _describe_hints(world), "8-nothing-waits")
+    wait_until(world, lambda: misplaced(world), "10-only-owners-hold")
 
 
 def _let_repairs_end(world: Cluster) -> None:

@@ -2,7 +2,8 @@
 
 The nodes, the clients and the checker are those of random plans. The test only decides which links
 are cut, which messages are held back, and when time passes. A subclass adds the calls and the final
-check for one kind of key: conditional_stage.py, counter_stage.py and typed_stage.py.
+check for one kind of key: conditional_stage.py, counter_stage.py and typed_stage.py. feed_stage.py
+adds a consumer of the change feed.
 """
 
 from __future__ import annotations

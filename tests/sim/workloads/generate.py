@@ -22,6 +22,7 @@ from kvnode.core.ring.topology import Durability, Keyspace, Resolve
 from tests.sim.workloads import knobs, mishaps
 from tests.sim.workloads.cleanup_plans import with_counter_cleanup
 from tests.sim.workloads.conditional_plans import with_conditional_calls
+from tests.sim.workloads.feed_plans import with_consumers
 from tests.sim.workloads.plan import ClientPlan, Fault, Operation, Plan
 from tests.sim.workloads.typed_plans import with_typed_keys
 
@@ -30,7 +31,9 @@ CONDITIONAL_SEEDS = 10_000_000_000
 CLEANUP_SEEDS = 20_000_000_000
 """The first seed whose plan deletes and cleans up counters instead."""
 TYPED_SEEDS = 30_000_000_000
-"""The first seed whose plan consists of Redis commands on typed keys. All higher seeds are such."""
+"""The first seed whose plan consists of Redis commands on typed keys."""
+FEED_SEEDS = 40_000_000_000
+"""The first seed whose plan has consumers of the change feed. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -150,6 +153,8 @@ def generate(
         drains=random.Random(f"{seed} drains").random() < _DRAINS,
         is_unsafe=is_unsafe,
     )
+    if seed >= FEED_SEEDS:
+        return with_consumers(plan)
     if seed >= TYPED_SEEDS:
         return with_typed_keys(plan)
     if seed >= CLEANUP_SEEDS:
@@ -160,8 +165,8 @@ def generate(
 def seeds_from(first: int) -> Iterator[int]:
     """Yield the seeds from `first` on, with the seeds of the other kinds of plan in between.
 
-    A conditional plan follows every second seed. A plan of counter cleanup and a plan of typed keys
-    follow every eighth.
+    A conditional plan follows every second seed. Plans of counter cleanup, of typed keys and of the
+    change feed follow every eighth.
     """
     for number, seed in enumerate(itertools.count(first)):
         yield seed
@@ -170,6 +175,7 @@ def seeds_from(first: int) -> Iterator[int]:
         if number % 8 == 7 and seed < CONDITIONAL_SEEDS:
             yield CLEANUP_SEEDS + seed
             yield TYPED_SEEDS + seed
+            yield FEED_SEEDS + seed
 
 
 def _setting(

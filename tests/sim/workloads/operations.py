@@ -8,6 +8,7 @@
 - incr: a counter increment.
 - touch: a change of the value's expiry.
 - list: a scan of the keyspace, or of the key's collection.
+- consume: a consumer of the change feed, which runs until the plan ends.
 - put_many, get_many: several keys in one call.
 
 The conditional kinds are in tests/sim/workloads/conditional_workloads.py, and those for counters
@@ -34,6 +35,7 @@ from tests.sim.workloads.cleanup_workloads import KINDS as CLEANUP_KINDS
 from tests.sim.workloads.cleanup_workloads import CleanupWorkloads
 from tests.sim.workloads.conditional_workloads import KINDS as CONDITIONAL_KINDS
 from tests.sim.workloads.conditional_workloads import ConditionalWorkloads
+from tests.sim.workloads.feed_workloads import FeedWorkloads
 from tests.sim.workloads.listing import Listing
 from tests.sim.workloads.plan import Operation
 from tests.sim.workloads.typed_workloads import KINDS as TYPED_KINDS
@@ -61,6 +63,7 @@ class Workloads:
         self.conditional = ConditionalWorkloads(world, clients)
         self.cleanup = CleanupWorkloads(world, clients)
         self.typed = TypedWorkloads(world)
+        self.feed = FeedWorkloads(world, self.typed.histories)
         self._last_read: dict[tuple[int, str, str], Read] = {}
 
     def begin(self, item: Operation) -> None:
@@ -71,6 +74,8 @@ class Workloads:
             self.cleanup.begin(item)
         elif item.kind in TYPED_KINDS:
             self.typed.begin(item)
+        elif item.kind == "consume":
+            self.feed.begin(item)
         else:
             KINDS[item.kind](self, item)
 
@@ -83,7 +88,8 @@ class Workloads:
     def outcomes(self) -> Counter[str]:
         """Return the number of calls by kind and outcome."""
         plain = Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
-        return plain + self.conditional.outcomes + self.cleanup.outcomes() + self.typed.outcomes()
+        others = (self.cleanup.outcomes(), self.typed.outcomes(), self.feed.outcomes())
+        return sum(others, plain + self.conditional.outcomes)
 
     def check_sets(self, reader: Client) -> None:
         """Assert that a healed cluster has every acknowledged set element and increment.

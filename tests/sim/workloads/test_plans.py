@@ -13,6 +13,7 @@ from tests.sim.workloads.conditional_workloads import KINDS
 from tests.sim.workloads.generate import (
     CLEANUP_SEEDS,
     CONDITIONAL_SEEDS,
+    FEED_SEEDS,
     TYPED_SEEDS,
     generate,
     seeds_from,
@@ -24,7 +25,13 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize(
     "seed",
-    [*range(20), *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3), CLEANUP_SEEDS, TYPED_SEEDS],
+    [
+        *range(20),
+        *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3),
+        CLEANUP_SEEDS,
+        TYPED_SEEDS,
+        FEED_SEEDS,
+    ],
 )
 def test_plan_survives_a_json_round_trip(seed: int) -> None:
     plan = generate(seed)
@@ -91,5 +98,6 @@ def test_conditional_calls_and_counter_cleanup_have_their_own_seeds() -> None:
 def test_long_run_includes_every_kind_of_plan() -> None:
     high = CONDITIONAL_SEEDS
     assert [*islice(seeds_from(7), 6)] == [7, 8, high + 8, 9, 10, high + 10]
-    assert [*islice(seeds_from(7), 14)][-3:] == [high + 14, CLEANUP_SEEDS + 14, TYPED_SEEDS + 14]
+    firsts = (high, CLEANUP_SEEDS, TYPED_SEEDS, FEED_SEEDS)
+    assert [*islice(seeds_from(7), 15)][-4:] == [first + 14 for first in firsts]
     assert [*islice(seeds_from(high), 3)] == [high, high + 1, high + 2]

@@ -1,7 +1,7 @@
 """Carries the real client service of a simulated node over virtual connections, without gRPC.
 
 Pipeline streams run in kvnode.runtime.clients.service, and frames are encoded in both directions.
-Scan pages bypass the service, and go straight to the pump.
+Pages of scans and of the change feed bypass the service, and go straight to the pump.
 
 Invariants:
 - Every accepted operation gets exactly one response, unless its stream ends.
@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kvnode.core.feed_calls import ChangesRequest, ChangesResult, ClientChanges
 from kvnode.core.messages import (
     ClientOps,
     DigestResult,
@@ -126,6 +127,7 @@ class Front:
         self._incarnation = host.incarnation
         self._streams: dict[SessionId, ClientStream] = {}
         self._pages: dict[SessionId, _PendingPage] = {}
+        self._consumers: dict[SessionId, Callable[[ChangesResult | Failure], None]] = {}
 
     @property
     def is_over(self) -> bool:
@@ -203,6 +205,19 @@ class Front:
             return
         check_page(self.world, self.node, request, page, began_us)
         then(encode_page(self.service.validator, request, page).SerializeToString())
+
+    def changes(
+        self, request: ChangesRequest, then: Callable[[ChangesResult | Failure], None]
+    ) -> None:
+        """Request a page of the change feed. `then` is not called if the node ends first."""
+        session = self.service._open_session()
+        self._consumers[session] = then
+        keyspace = self._incarnation.topology.keyspace(request.keyspace.name)
+        self._host.submit(ClientChanges(session, request._replace(keyspace=keyspace)))
+
+    def on_changes(self, session: SessionId, page: ChangesResult | Failure) -> None:
+        """Pass a page of the change feed to the consumer that requested it."""
+        self._consumers.pop(session)(page)
 
     def end_streams(self) -> None:
         """Close every stream, so that clients retry on other nodes."""

@@ -23,6 +23,7 @@ from kvnode.core.messages import Event, Instant, NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
 from kvnode.core.replica.hash_trees import LEAVES, fingerprint
+from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.core.versions.record import DamagedRecord, verify
@@ -80,6 +81,8 @@ class Host:
         self.ahead_ms = 0
         """How far its physical clock is ahead of true time."""
         self.incarnation: Node | None = None
+        self.journal: Journal | None = None
+        """The journal of the latest incarnation, which the checker reads even after its end."""
         self.pump: CheckedPump | None = None
         self.links: CheckedLinks | None = None
         self.transport: Transport | None = None
@@ -98,6 +101,8 @@ class Host:
         """Why the latest incarnation ended."""
         self.is_on_copy = False
         """Whether the next incarnation is the first to run from a copy of the data directory."""
+        self.has_lost_data = False
+        """Whether its store has ever been wiped, restored or opened with damage."""
         self._paused_us = 0
         self._boots = 1
 
@@ -214,6 +219,7 @@ class Host:
             self._end(f"cannot begin: {exc}")
             return
         self.incarnation, self.identity = begun.node, begun.identity
+        self.journal = begun.node.replica.journal
         self.disk.incarnations += (begun.identity.incarnation,)
         self.pump = CheckedPump(self, world, begun.node, begun.identity)
         self.is_on_copy = False
@@ -304,6 +310,7 @@ class Host:
             meant=tuple(member.id for member in world.born.members),
         )
         damage = self.disk.damage or ("a hole in its logs",) * self.disk.has_hole
+        self.has_lost_data |= bool(damage) or self.is_on_copy
         # The cluster is bootstrapped at time 0. A node that starts empty later must learn of it.
         is_founded = world.now_us == 0
         begun = start_incarnation(
@@ -386,6 +393,7 @@ class Host:
         """Erase the disk. The node must not be running."""
         assert self.incarnation is None
         self.disk.wipe()
+        self.has_lost_data = True
         self._trace("wipe")
 
     def restore(self, image: Image) -> None:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvnode.core.background_messages import BackgroundResponses
+from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.keys import partition_of_key
 from kvnode.core.messages import (
     Event,
@@ -204,6 +205,11 @@ class Sender:
         """Send a scan page to a client."""
         if (front := self._world.front(self._host.number)) is not None:
             front.on_page(session, page)
+
+    def to_consumer(self, session: SessionId, page: ChangesResult | Failure) -> None:
+        """Send a page of the change feed to a consumer."""
+        if (front := self._world.front(self._host.number)) is not None:
+            front.on_changes(session, page)
 
 
 class CheckedPump(Pump):

@@ -1,0 +1,112 @@
+"""The stage for one key and a consumer of the change feed.
+
+Anti-entropy is held back from the start, so that replicas differ for as long as the history needs.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import patch
+
+from kvnode.core.messages import WriteKind
+from kvnode.core.ring.membership import AddNode, ReplaceNode
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
+from tests.sim.checks import feed_checks
+from tests.sim.checks.healing import let_data_arrive
+from tests.sim.checks.history import OK
+from tests.sim.scenarios.stage import SECOND_US, Stage, is_exchange, is_write
+from tests.sim.workloads.feed_workloads import FeedWorkloads
+from tests.sim.world.cluster import Cluster
+from tests.sim.world.keys import storage_key
+
+KEY = b"key"
+STRICT = Keyspace(name="default", sloppy=False, feed_s=3_600)
+SINGLE = replace(STRICT, n=1, r=1, w=1)
+"""With one replica, a single move replaces the whole preference list."""
+_PAGES_MAX = 10
+
+
+def is_replication(message):
+    """Select the writes to a replica that are not repairs."""
+    return is_write(message) and message.kind is not WriteKind.REPAIR
+
+
+class FeedStage(Stage):
+    """A cluster whose consumer has caught up on the value "old". `nodes` begins with replicas."""
+
+    def __init__(self, *, nodes=3, keyspace=STRICT, **limits):
+        limits = Limits(**{"exchange_interval_ms": 1_000} | limits)
+        world = Cluster(1, nodes=nodes, keyspace=keyspace, limits=limits)
+        super().__init__(world, storage_key("default", KEY))
+        self.workloads = FeedWorkloads(world, {})
+        self.consumer = self.workloads.add("the consumer", "default", snapshot=True)
+        self.view = self.consumer.view
+        self.run(0.1)
+        self.hold(is_exchange)
+        self.put(b"old")
+        assert self.catch_up()
+
+    def put(self, value, *nodes, ttl_ms=0, timeout_s=5):
+        """Write through the first of these nodes to only them, by default to all replicas."""
+        first, *_ = nodes = nodes or self.world.owners(self.key)
+        if others := [node for node in self.nodes if node not in nodes]:
+            self.hold(is_replication, [first], others)
+        how = {"ttl_ms": ttl_ms, "timeout_us": int(timeout_s * SECOND_US), "wait": False}
+        write = self.client(first).put(KEY, value, at=first, **how)
+        self.run(0.1)
+        self.allow(is_replication)
+        assert write.outcome == OK or len(nodes) == 1, "the history went otherwise"
+        return write
+
+    def page(self, node=None):
+        """Let the consumer make one call, by default at the last node that is running."""
+        running = [each for each in self.nodes if self.world.hosts[each].incarnation]
+        self.consumer.call(node or running[-1])
+        self.until(lambda: not self.consumer.is_calling)
+
+    def catch_up(self, node=None):
+        """Read pages until one has caught up or a call fails. Return whether one has caught up."""
+        began_us, outcomes = self.world.now_us, self.consumer.outcomes
+        failed = outcomes["consume failed"]
+        for _ in range(_PAGES_MAX):
+            if self.view.caught_up_us < began_us and outcomes["consume failed"] == failed:
+                self.page(node)
+        return self.view.caught_up_us >= began_us
+
+    def expect_no_event(self):
+        """Check that the consumer catches up without another event."""
+        before = self.view.latest[self.key]
+        assert self.catch_up(), "the history went otherwise"
+        if self.view.latest[self.key] is not before:
+            self.world.fail(self.key, "a state is delivered again", name="15-few-repeats")
+
+    def kill(self, node):
+        """Cut a node's power, and wait until the others have noticed."""
+        self.world.hosts[node].kill(keeps=False)
+        self.run(0.5)
+
+    def start_joiner(self, replaces=None):
+        """Start a new node, and return the change that makes it a member."""
+        (host,) = self.world.add_strangers(1)
+        new = f"n{host.number}", f"sim:{host.number}"
+        return AddNode(*new) if replaces is None else ReplaceNode(f"n{replaces}", *new)
+
+    def rebalance(self, *changes):
+        """Change the topology, and wait until all data has moved."""
+        self.heal()
+        epoch = self.world.topology.epoch
+        self.world.change(min(self.world.hosts), b"%d" % epoch, *changes)
+        self.until(lambda: self.world.topology.epoch > epoch)
+        let_data_arrive(self.world)
+        self.nodes = tuple(dict.fromkeys((*self.world.owners(self.key), *self.world.hosts)))
+        self.run(0.5)
+
+    def check(self):
+        """Heal the cluster, and check that the consumer soon equals the store."""
+        for host in self.world.hosts.values():
+            if host.incarnation is None:
+                host.start()
+        self.heal()
+        with patch.object(feed_checks, "FINAL_US", 4 * SECOND_US):
+            self.workloads.check_healed()

@@ -1,0 +1,94 @@
+"""Consumers of the change feed in random plans, and through failures that they must survive.
+
+The checks themselves are tested in tests/sim/bugs/histories/feed.py.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from kvnode.core.ring.membership import RemoveNode
+from tests.sim.run import run
+from tests.sim.scenarios.feed_stage import KEY, FeedStage
+from tests.sim.workloads.generate import FEED_SEEDS, generate
+from tests.support.scale import scaled
+from tests.support.seeds import derive, run_seed
+
+pytestmark = pytest.mark.slow
+
+
+def check_without_expiry(stage):
+    stage.check()
+    assert stage.workloads.outcomes()["consume expired"] == 0
+    assert not stage.world.watch.excuses.used
+
+
+@pytest.mark.parametrize("number", range(scaled(4, soak=100)))
+def test_random_plan_with_consumers_breaks_no_invariant(number):
+    seed = FEED_SEEDS + derive(run_seed(), "feed plans") % (1 << 32) + number
+    verdict = run(generate(seed))
+    violation = verdict.violation
+    assert violation is None, f"{violation.message}\npython -m tests.sim --seed {seed} --shrink"
+    assert verdict.operations["consume caught up"]
+
+
+def test_cursor_moves_from_node_to_node_with_kills_between_and_during_pages():
+    stage = FeedStage(nodes=5)
+    stage.view.request = stage.view.request._replace(limit=2)
+    client, hosts = stage.client(*stage.nodes), stage.world.hosts
+    for number in range(20):
+        client.put(b"%d" % number, b"%d" % number)
+        node, victim = stage.nodes[number % 5], stage.nodes[(number + number // 5) % 5]
+        stage.consumer.call(node)
+        stage.world.run(300 * number)
+        stage.kill(victim)
+        stage.until(lambda: not stage.consumer.is_calling)
+        hosts[victim].start()
+        stage.run(0.5)
+    assert stage.consumer.outcomes["consume failed"]
+    check_without_expiry(stage)
+    assert len(stage.view.latest) == 21
+
+
+def test_running_consumer_survives_two_joins_and_two_departures_at_once_under_load():
+    stage = FeedStage(nodes=5)
+    client, numbers = stage.client(*stage.nodes), count()
+
+    def write():
+        if len(stage.world.hosts.left) < 2:
+            number = next(numbers)
+            client.put(b"%d" % (number % 20), b"%d" % number, wait=False)
+            stage.world.later(100_000, write)
+
+    write()
+    stage.consumer.follow()
+    stage.rebalance(stage.start_joiner(), stage.start_joiner())
+    stage.rebalance(RemoveNode("n1"), RemoveNode("n2"))
+    assert sorted(stage.world.hosts) == [3, 4, 5, 6, 7]
+    check_without_expiry(stage)
+
+
+def test_cursor_survives_a_power_failure_of_all_nodes():
+    stage = FeedStage()
+    stage.client(*stage.nodes).put(KEY, b"new")
+    for host in stage.world.hosts.values():
+        host.kill(keeps=False)
+    check_without_expiry(stage)
+    assert stage.view.latest[stage.key].state.value == b"new"
+
+
+@pytest.mark.parametrize("is_wiped", [True, False], ids=["wiped", "old copy"])
+def test_cursor_survives_the_loss_of_each_data_directory_in_turn(is_wiped):
+    stage = FeedStage()
+    for node, host in stage.world.hosts.items():
+        image = host.disk.image()
+        stage.restart(node)
+        stage.put(b"read %d" % node)
+        assert stage.catch_up()
+        stage.put(value := b"unread %d" % node, node, node % 3 + 1)
+        host.kill()
+        host.wipe() if is_wiped else host.restore(image)
+        check_without_expiry(stage)
+        assert stage.view.latest[stage.key].state.value == value
