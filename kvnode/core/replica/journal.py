@@ -65,7 +65,11 @@ def _expiries(key: StorageKey, data: bytes | None) -> Sequence[int]:
 
 
 def _last_passed(expiries: Sequence[int], time_ms: int) -> int:
-    return max([0, *[expiry for expiry in expiries if expiry <= time_ms]])
+    last = 0
+    for expiry in expiries:
+        if last < expiry <= time_ms:
+            last = expiry
+    return last
 
 
 def _is_internal(key: StorageKey) -> bool:
@@ -176,9 +180,11 @@ class Journal:
     def on_stored(self, key: StorageKey, old: bytes | None, new: bytes, *, is_open: bool) -> None:
         """Journal a key's new record. `is_open` says whether that has an unresolved conflict."""
         if keyspace := self.keyspace_for(key):
+            expiries = _expiries(key, new)
+            state = fingerprint(key, new) ^ _last_passed(expiries, self.expired_until)
             # Votes can change the winner of a conflict, but a fingerprint does not cover them.
-            self.add(key, 0 if is_open else state_fingerprint(key, new, self.expired_until))
-            self._move_timers(keyspace, key, _expiries(key, old), _expiries(key, new))
+            self.add(key, 0 if is_open else state)
+            self._move_timers(keyspace, key, _expiries(key, old), expiries)
 
     def on_copied(self, key: StorageKey, data: bytes) -> None:
         """Handle a record that was streamed here, or is older than the feed. Its write needs no

@@ -69,7 +69,7 @@ def test_the_views_of_feed_consumers_equal_the_store_through_faults_and_a_join(t
         Put(key='k1', ttl=4)
         Converge()
         Put(keyspace='red', key='k0', size=3000000)
-        Update(keyspace='red', key='k1')
+        Conflict(keyspace='red', key='k1')
         PutIf(key='key:0')
         TypedAdd(key='typed:set0')
         Kill(node='n1')

@@ -88,6 +88,7 @@ def test_parts_and_sorted_set_indexes_are_not_journaled():
     assert keys(read(cluster)) == members[:1]
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.core.replica.journal.BLOCK_ENTRIES")
 @pytest.mark.threshold("kvnode.core.journal.responder.DECODED_BYTES")
 @pytest.mark.parametrize("limit", [50, 10_000])
@@ -203,6 +204,7 @@ def test_the_expiry_of_a_streamed_copy_is_journaled(copied_after_s):
     assert keys(read(cluster, node=3)) == [A]
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.core.journal.expiry.TIMER_BATCH")
 def test_each_expiry_is_journaled_once_across_restarts():
     cluster = start()
@@ -217,6 +219,7 @@ def test_each_expiry_is_journaled_once_across_restarts():
     assert expired.entries[0].fingerprint != written.entries[0].fingerprint
 
 
+@pytest.mark.slow
 @pytest.mark.threshold("kvnode.core.journal.backfill.BACKFILL_BATCH")
 def test_values_that_are_older_than_the_feed_are_journaled_when_they_expire():
     cluster = start(feed_s=0)
