@@ -110,6 +110,12 @@ class ReadReplies:
             if is_metadata_only(reply.record):
                 self.metadata_only[node] = None
 
+    def discount(self, node: NodeNumber) -> None:
+        """Stop counting a node's response towards r. Its record is still merged."""
+        if reply := self.answered.get(node):
+            self._count_as_usable(node, reply, -1)
+            self.answered[node] = reply._replace(status=Status.UNPROVEN)
+
     def has(self, node: NodeNumber) -> bool:
         """Return whether this node has responded or failed."""
         return node in self.answered or node in self.failed

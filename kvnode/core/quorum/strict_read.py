@@ -6,7 +6,8 @@ while a partition moves. The change feed cannot do so, because it delivers each 
 Invariants:
 - The result includes the records of every quorum that a Paxos ACCEPT would need, and of one current
   replica from each group of `StrictGet.sources`. Fallback nodes are never asked.
-- All those replicas have durably stored the result, or a newer state.
+- Each of those quorums has durably stored the result, or a newer state. A replica with a full disk
+  cannot, so another one takes its place.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from kvnode.core.messages import (
     Instant,
     NodeNumber,
     ReplicaReadReply,
+    ReplicaWriteReply,
     Status,
 )
 from kvnode.core.quorum.optimistic_read import OptimisticRead
-from kvnode.core.quorum.read import Effects, ReadOp
+from kvnode.core.quorum.read import Effects, Phase, ReadOp
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded, encode
 
@@ -66,12 +68,40 @@ def _are_met(quorums: Sequence[Quorum], nodes: Sequence[NodeNumber]) -> bool:
 class StrictRead(ReadOp):
     """The general form of a strict read."""
 
-    __slots__ = ("get",)
+    __slots__ = ("_full", "get")
 
     def require(self, get: StrictGet, quorums: Sequence[Quorum]) -> None:
-        """Set the read's request, and the quorums that it needs in addition to r."""
+        """Set the read's request, and its quorums in addition to r, with the sources' last."""
         self.get, self.quorums, self._may_add_fallbacks = get, quorums, False
         self._fixed_time_ms = get.time_ms
+        self._full: NodeNumber | None = None
+        """The replica that has refused its repair for lack of space. The read can spare one."""
+
+    def on_repaired(
+        self, node: NodeNumber, reply: ReplicaWriteReply, now: Instant, fx: Effects
+    ) -> None:
+        """Handle the reply to a repair, and continue without a replica whose disk is full."""
+        if self.phase is not Phase.REPAIRING or node not in self._repairing:
+            return
+        if reply.status is Status.REFUSED_FULL and self._full in (None, node):
+            self._full = node
+            reply = reply._replace(status=Status.DONE)
+        is_last = self._repairing == [node] and not self.repair_failed
+        if is_last and self._full is not None and self._stop_counting(self._full):
+            self.phase, self._repairing = Phase.WAITING, []
+            self._evaluate(now, fx)
+        else:
+            super().on_repaired(node, reply, now, fx)
+
+    def _stop_counting(self, node: NodeNumber) -> bool:
+        """Keep a replica's record, but require quorums without it. Return whether it counted."""
+        before = self.replies.usable, [*self.quorums]
+        self.replies.discount(node)
+        sources = source_quorums(self.get, self.holders)
+        lists = self.quorums[: len(self.quorums) - len(sources)]
+        others = [Quorum(tuple([n for n in nodes if n != node]), size) for nodes, size in lists]
+        self.quorums = [*others, *sources]
+        return before != (self.replies.usable, self.quorums)
 
     def _repair_ends_at(self, now: Instant) -> int:
         return self.request.deadline_us

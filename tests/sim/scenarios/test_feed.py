@@ -92,3 +92,22 @@ def test_cursor_survives_the_loss_of_each_data_directory_in_turn(is_wiped):
         host.wipe() if is_wiped else host.restore(image)
         check_without_expiry(stage)
         assert stage.view.latest[stage.key].state.value == value
+
+
+def test_every_node_serves_the_feed_while_one_replica_has_a_full_disk():
+    stage = FeedStage(nodes=4)
+    stage.put(b"unread")
+    stage.world.hosts[stage.nodes[1]].disk.is_full = True
+    for node in stage.nodes:
+        stage.put(b"%d" % node)
+        assert stage.catch_up(node), stage.view.last_failure
+
+
+def test_replica_with_a_full_disk_does_not_complete_the_quorum_of_an_event():
+    stage = FeedStage()
+    a, b, c = stage.nodes
+    stage.world.hosts[b].disk.is_full = True
+    stage.put(b"new", a, timeout_s=0.05)
+    stage.kill(c)
+    assert not stage.catch_up(a)
+    assert stage.view.latest[stage.key].state.value == b"old"
