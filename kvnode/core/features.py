@@ -65,6 +65,8 @@ class FeatureLevel(IntEnum):
     """Answers for the sizes and ranks of typed keys from memory (kvnode.core.summaries)."""
     FEED = V0_4
     """Keeps and serves a journal for the change feed, and delivers keyspace notifications."""
+    SIZE_LIMITS = V0_4
+    """Knows and enforces the keyspace settings `max_bytes` and `evict`."""
     REMNANTS = V0_4
     """Accepts and reads proposals for former counters and typed keys
     (kvnode.core.conditional.remnants).

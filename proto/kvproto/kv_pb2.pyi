@@ -2540,6 +2540,8 @@ class Keyspace(_message.Message):
     FEED_S_FIELD_NUMBER: _builtins.int
     FEED_SINCE_FIELD_NUMBER: _builtins.int
     NOTIFY_KEYSPACE_EVENTS_FIELD_NUMBER: _builtins.int
+    MAX_BYTES_FIELD_NUMBER: _builtins.int
+    EVICT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     n: _builtins.int
     r: _builtins.int
@@ -2566,6 +2568,10 @@ class Keyspace(_message.Message):
     """The epoch that last turned the feed on."""
     notify_keyspace_events: _builtins.str
     """The flags that select Redis's keyspace notifications."""
+    max_bytes: _builtins.int
+    """The limit on the live keys and values of each node. 0 if there is none."""
+    evict: _builtins.str
+    """lru, or empty for none."""
     @_builtins.property
     def other(self) -> Global___KeyspaceNumbers:
         """Set while n, r or w are changing. A write must then satisfy both sets."""
@@ -2590,10 +2596,12 @@ class Keyspace(_message.Message):
         feed_s: _builtins.int = ...,
         feed_since: _builtins.int = ...,
         notify_keyspace_events: _builtins.str = ...,
+        max_bytes: _builtins.int = ...,
+        evict: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["other", b"other"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "feed_s", b"feed_s", "feed_since", b"feed_since", "flushed", b"flushed", "life", b"life", "n", b"n", "name", b"name", "notify_keyspace_events", b"notify_keyspace_events", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "skip_isolation", b"skip_isolation", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "evict", b"evict", "feed_s", b"feed_s", "feed_since", b"feed_since", "flushed", b"flushed", "life", b"life", "max_bytes", b"max_bytes", "n", b"n", "name", b"name", "notify_keyspace_events", b"notify_keyspace_events", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "skip_isolation", b"skip_isolation", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3441,6 +3449,7 @@ class Change(_message.Message):
     REMOVE_USER_FIELD_NUMBER: _builtins.int
     SET_ISOLATION_FIELD_NUMBER: _builtins.int
     SET_FEED_FIELD_NUMBER: _builtins.int
+    SET_LIMIT_FIELD_NUMBER: _builtins.int
     WEIGHS_FIELD_NUMBER: _builtins.int
     drop_keyspace: _builtins.str
     transfers: Global___TransferOrder.ValueType
@@ -3479,6 +3488,10 @@ class Change(_message.Message):
     def set_feed(self) -> Global___KeyspaceFeed:
         """May follow the create_keyspace of the same request."""
 
+    @_builtins.property
+    def set_limit(self) -> Global___KeyspaceLimit:
+        """May follow the create_keyspace of the same request."""
+
     def __init__(
         self,
         *,
@@ -3496,13 +3509,14 @@ class Change(_message.Message):
         remove_user: _builtins.str = ...,
         set_isolation: Global___KeyspaceIsolation | None = ...,
         set_feed: Global___KeyspaceFeed | None = ...,
+        set_limit: Global___KeyspaceLimit | None = ...,
         weighs: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation", "set_feed"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation", "set_feed", "set_limit"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3851,6 +3865,42 @@ class KeyspaceFeed(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__notify_keyspace_events) -> _WhichOneofReturnType__notify_keyspace_events | None: ...
 
 Global___KeyspaceFeed: _TypeAlias = KeyspaceFeed  # noqa: Y015
+
+@_typing.final
+class KeyspaceLimit(_message.Message):
+    """The size limit of a keyspace. Unset fields keep their values."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    MAX_BYTES_FIELD_NUMBER: _builtins.int
+    EVICT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    max_bytes: _builtins.int
+    """The limit on the live keys and values of each node. 0 removes it."""
+    evict: _builtins.str
+    """none | lru"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        max_bytes: _builtins.int | None = ...,
+        evict: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_evict", b"_evict", "_max_bytes", b"_max_bytes", "evict", b"evict", "max_bytes", b"max_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_evict", b"_evict", "_max_bytes", b"_max_bytes", "evict", b"evict", "max_bytes", b"max_bytes", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__evict: _TypeAlias = _typing.Literal["evict"]  # noqa: Y015
+    _WhichOneofArgType__evict: _TypeAlias = _typing.Literal["_evict", b"_evict"]  # noqa: Y015
+    _WhichOneofReturnType__max_bytes: _TypeAlias = _typing.Literal["max_bytes"]  # noqa: Y015
+    _WhichOneofArgType__max_bytes: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__evict) -> _WhichOneofReturnType__evict | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_bytes) -> _WhichOneofReturnType__max_bytes | None: ...
+
+Global___KeyspaceLimit: _TypeAlias = KeyspaceLimit  # noqa: Y015
 
 @_typing.final
 class ChangeTopologyResponse(_message.Message):

@@ -35,6 +35,8 @@ class AsyncAdminApi:
         isolate_commands: bool | None = None,
         feed: float | timedelta | None = None,
         notify_keyspace_events: str | None = None,
+        max_bytes: int | str | None = None,
+        evict: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Create a keyspace, which can be used as soon as the call returns.
@@ -61,6 +63,11 @@ class AsyncAdminApi:
                 default there is no feed. Every node must run 0.4.0 or later.
             notify_keyspace_events: The flags that select Redis's keyspace notifications, such as
                 "KEA". Flags that include expiries turn the feed on.
+            max_bytes: The approximate limit on the live keys and values that each node holds, in
+                bytes or as text such as "5MB". By default there is none. Every node must run 0.4.0
+                or later.
+            evict: What happens at the limit: "none" (the default) refuses writes with StorageFull,
+                and "lru" deletes the least recently used keys.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -74,7 +81,12 @@ class AsyncAdminApi:
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
         changes = change_requests.creation(
-            wanted, isolate_commands=isolate_commands, feed=feed, flags=notify_keyspace_events
+            wanted,
+            isolate_commands=isolate_commands,
+            feed=feed,
+            flags=notify_keyspace_events,
+            max_bytes=max_bytes,
+            evict=evict,
         )
         await self._make(*changes, timeout=timeout)
 
@@ -92,6 +104,8 @@ class AsyncAdminApi:
         isolate_commands: bool | None = None,
         feed: float | timedelta | None = None,
         notify_keyspace_events: str | None = None,
+        max_bytes: int | str | None = None,
+        evict: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Change the settings of a keyspace. Settings that are omitted keep their values.
@@ -109,6 +123,8 @@ class AsyncAdminApi:
             feed: The retention of the change feed, in whole seconds or as a timedelta. 0 turns the
                 feed off, which expires its cursors.
             notify_keyspace_events: The flags of Redis's keyspace notifications, or "" for none.
+            max_bytes: The size limit per node, in bytes or as text such as "5MB". 0 removes it.
+            evict: "none" or "lru"; see `create_keyspace`.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -123,7 +139,12 @@ class AsyncAdminApi:
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
         changes = change_requests.alteration(
-            wanted, isolate_commands=isolate_commands, feed=feed, flags=notify_keyspace_events
+            wanted,
+            isolate_commands=isolate_commands,
+            feed=feed,
+            flags=notify_keyspace_events,
+            max_bytes=max_bytes,
+            evict=evict,
         )
         await self._make(*changes, timeout=timeout)
 

@@ -14,6 +14,7 @@ from kvclient._calls import validation
 from kvclient.bounds import TTL_S
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
+from kvproto.sizes import parse_size
 
 _REPLICAS = 255
 """An upper bound for n, r and w. The nodes enforce the cluster's real limit."""
@@ -51,6 +52,8 @@ def creation(
     isolate_commands: bool | None = None,
     feed: float | timedelta | None = None,
     flags: str | None = None,
+    max_bytes: int | str | None = None,
+    evict: str | None = None,
 ) -> list[pb.Change]:
     """Return the changes that create a keyspace."""
     name = settings.name
@@ -63,7 +66,9 @@ def creation(
     # The defaults are not sent, so that nodes before 0.4.0 accept the request.
     isolation = [] if isolate_commands is True else _isolation(name, wanted=isolate_commands)
     reporting = _feed(name, _whole_seconds("feed", feed) or None, None if flags == "" else flags)
-    return [pb.Change(create_keyspace=settings), *isolation, *reporting]
+    policy = _word("evict", evict)
+    limit = _limit(name, _size(max_bytes) or None, None if policy == "none" else policy)
+    return [pb.Change(create_keyspace=settings), *isolation, *reporting, *limit]
 
 
 def alteration(
@@ -72,11 +77,14 @@ def alteration(
     isolate_commands: bool | None = None,
     feed: float | timedelta | None = None,
     flags: str | None = None,
+    max_bytes: int | str | None = None,
+    evict: str | None = None,
 ) -> list[pb.Change]:
     """Return the changes that alter a keyspace's settings."""
     changes = [pb.Change(alter_keyspace=settings)] if len(settings.ListFields()) > 1 else []
     changes += _isolation(settings.name, wanted=isolate_commands)
     changes += _feed(settings.name, _whole_seconds("feed", feed), flags)
+    changes += _limit(settings.name, _size(max_bytes), _word("evict", evict))
     if not changes:
         raise InvalidRequest(f"keyspace {settings.name}: specify at least one setting to change")
     return changes
@@ -102,6 +110,23 @@ def _feed(name: str, feed_s: int | None, flags: str | None) -> list[pb.Change]:
         raise TypeError(f"notify_keyspace_events must be a str, got {type(flags).__name__}")
     settings = pb.KeyspaceFeed(name=name, feed_s=feed_s, notify_keyspace_events=flags)
     return [pb.Change(set_feed=settings)]
+
+
+def _limit(name: str, max_bytes: int | None, evict: str | None) -> list[pb.Change]:
+    if max_bytes is None and evict is None:
+        return []
+    return [pb.Change(set_limit=pb.KeyspaceLimit(name=name, max_bytes=max_bytes, evict=evict))]
+
+
+def _size(size: int | str | None) -> int | None:
+    if size is None:
+        return None
+    if isinstance(size, bool) or not isinstance(size, int | str):
+        raise TypeError(f"max_bytes must be an int or a str, got {type(size).__name__}")
+    try:
+        return parse_size(size)
+    except ValueError as error:
+        raise InvalidRequest(f"max_bytes: {error}") from None
 
 
 def _replicas(name: str, count: int | None) -> int | None:

@@ -71,6 +71,8 @@ class KeyspaceSettings:
         isolate_commands: Whether concurrent Redis commands on the same keys are isolated.
         feed_s: The retention of the change feed in seconds; 0 for no feed.
         notify_keyspace_events: The flags that select Redis's keyspace notifications.
+        max_bytes: The limit on the live keys and values that each node holds; 0 for no limit.
+        evict: `lru` if keys are evicted at the limit, or `none` if writes are refused.
     """
 
     name: str
@@ -84,6 +86,8 @@ class KeyspaceSettings:
     isolate_commands: bool = True
     feed_s: int = 0
     notify_keyspace_events: str = ""
+    max_bytes: int = 0
+    evict: str = "none"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,7 +53,11 @@ retry that timed out would only make the outcome uncertain.
 """
 _ID_BYTES = 16
 
-_V0_4_SETTINGS = {"set_isolation": "isolate_commands", "set_feed": "feed or notify_keyspace_events"}
+_V0_4_SETTINGS = {
+    "set_isolation": "isolate_commands",
+    "set_feed": "feed or notify_keyspace_events",
+    "set_limit": "max_bytes or evict",
+}
 _OF_KEYSPACES = {"alter_keyspace", "drop_keyspace", *_V0_4_SETTINGS}
 _UNKNOWN_CHANGE = (
     "this node knows of no such change",

@@ -47,6 +47,8 @@ def _settings(keyspace: pb.Keyspace) -> KeyspaceSettings:
         isolate_commands=not keyspace.skip_isolation,
         feed_s=keyspace.feed_s,
         notify_keyspace_events=keyspace.notify_keyspace_events,
+        max_bytes=keyspace.max_bytes,
+        evict=keyspace.evict or "none",
     )
 
 

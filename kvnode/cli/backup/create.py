@@ -232,6 +232,8 @@ class BackupWriter:
             isolate_commands=settings.isolate_commands,
             feed_s=settings.feed_s,
             notify_keyspace_events=settings.notify_keyspace_events,
+            max_bytes=settings.max_bytes,
+            evict=settings.evict,
             keys=keys,
             segments=tuple(segments),
         )

@@ -37,7 +37,13 @@ TYPED_FORMAT = 2
 """The format of a snapshot that holds typed keys. Version 0.2.0 refuses it."""
 V0_4_FORMAT = 3
 """The format of a snapshot that uses one of the following settings. Earlier versions refuse it."""
-_V0_4_DEFAULTS = {"isolate_commands": True, "feed_s": 0, "notify_keyspace_events": ""}
+_V0_4_DEFAULTS = {
+    "isolate_commands": True,
+    "feed_s": 0,
+    "notify_keyspace_events": "",
+    "max_bytes": 0,
+    "evict": "none",
+}
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
 """The maximum size in bytes to which a data file is decompressed. No valid one is larger."""
@@ -70,6 +76,8 @@ class SavedKeyspace:
     isolate_commands: bool = True
     feed_s: int = 0
     notify_keyspace_events: str = ""
+    max_bytes: int = 0
+    evict: str = "none"
     keys: int = 0
     """The number of keys. Backups from older versions also count tombstones."""
     segments: tuple[str, ...] = ()

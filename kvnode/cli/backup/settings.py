@@ -72,6 +72,8 @@ async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str)
             isolate_commands=space.isolate_commands,
             feed=space.feed_s,
             notify_keyspace_events=space.notify_keyspace_events,
+            max_bytes=space.max_bytes,
+            evict=space.evict,
         )
     except kvclient.InvalidRequest:
         # Ignore the error if the keyspace now exists: a request from a restore that was just killed
@@ -95,6 +97,8 @@ def _differences(
         "isolate_commands": (now.isolate_commands, space.isolate_commands),
         "feed": (now.feed_s, space.feed_s),
         "notify_keyspace_events": (now.notify_keyspace_events, space.notify_keyspace_events),
+        "max_bytes": (now.max_bytes, space.max_bytes),
+        "evict": (now.evict, space.evict),
     }
     return {key: (old, new) for key, (old, new) in pairs.items() if old != new}
 

@@ -16,11 +16,15 @@ from kvnode.cli.argument_types import (
 )
 from kvnode.cli.arguments import CHANGE_WORDS, Command
 from kvnode.cli.errors import nearest
+from kvproto.sizes import parse_size
 
 RESOLVE = ("majority", "newest", "siblings")
 
 
 DURABILITY = ("fsync", "periodic")
+
+
+EVICT = ("none", "lru")
 
 
 _FLAGS_OF_CHANGES = (
@@ -159,6 +163,14 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
         "--notify-keyspace-events", metavar="FLAGS",
         help="the flags of Redis's keyspace notifications, such as KEA; '' turns them off",
     )  # fmt: skip
+    parser.add_argument(
+        "--max-bytes", type=_size, metavar="SIZE",
+        help="the limit on live keys and values per node, such as 5MB; 0 means no limit",
+    )  # fmt: skip
+    parser.add_argument(
+        "--evict", type=_one_of(EVICT), choices=EVICT, metavar="HOW",
+        help="at the limit, refuse writes (none) or delete the least recently used keys (lru)",
+    )  # fmt: skip
 
 
 def _one_of(words: tuple[str, ...]) -> Callable[[str], str]:
@@ -172,6 +184,13 @@ def _one_of(words: tuple[str, ...]) -> Callable[[str], str]:
         return word
 
     return read
+
+
+def _size(text: str) -> int:
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _whole_seconds(text: str) -> int:

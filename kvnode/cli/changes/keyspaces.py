@@ -38,6 +38,8 @@ _SETTINGS = (
     "isolate_commands",
     "feed",
     "notify_keyspace_events",
+    "max_bytes",
+    "evict",
 )
 
 
@@ -203,6 +205,8 @@ def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:
                 one.isolate_commands,
                 one.feed_s or None,
                 one.notify_keyspace_events or None,
+                one.max_bytes or None,
+                None if one.evict == "none" else one.evict,
             ),
             strict=True,
         )

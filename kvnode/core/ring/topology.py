@@ -20,6 +20,7 @@ from kvnode.core.ring.types import VACANT, PreferenceList
 from kvnode.core.ring.types import AppliedChange as AppliedChange
 from kvnode.core.ring.types import DroppedKeyspace as DroppedKeyspace
 from kvnode.core.ring.types import Durability as Durability
+from kvnode.core.ring.types import Evict as Evict
 from kvnode.core.ring.types import JournalEnd as JournalEnd
 from kvnode.core.ring.types import Keyspace as Keyspace
 from kvnode.core.ring.types import Member as Member
@@ -183,6 +184,10 @@ class Topology:
                 return "notify_keyspace_events"
             if keyspace.feed_s:
                 return "a change feed"
+            if keyspace.max_bytes:
+                return "max_bytes"
+            if keyspace.evict is not Evict.NONE:
+                return "evict"
         return None
 
     @property

@@ -35,6 +35,15 @@ class Durability(StrEnum):
     """
 
 
+class Evict(StrEnum):
+    """What a keyspace does when it has reached its `max_bytes`."""
+
+    NONE = "none"
+    """Further writes are refused."""
+    LRU = "lru"
+    """The least recently used keys are deleted."""
+
+
 class MemberState(StrEnum):
     """A member's state between joining and leaving the cluster."""
 
@@ -136,6 +145,10 @@ class Keyspace:
     """The epoch that last turned the feed on, or 0 if it is off or as old as the cluster."""
     notify_keyspace_events: str = ""
     """The flags that select Redis's keyspace notifications."""
+    max_bytes: int = 0
+    """The limit on the live keys and values that each node holds, or 0 if there is none."""
+    evict: Evict = Evict.NONE
+    """The eviction policy, which has no effect without `max_bytes`."""
     generation: int = 0
     """The keyspace's generation: the epoch that created or last flushed it, or 0 if it is as old as
     the cluster. Storage keys include it, so a later generation never reads this one's data.
@@ -197,7 +210,7 @@ class Keyspace:
 
 KEYSPACE_SETTINGS: Final = (
     "n", "r", "w", "sloppy", "resolve", "ttl_s", "durability", "isolate_commands", "feed_s",
-    "notify_keyspace_events",
+    "notify_keyspace_events", "max_bytes", "evict",
 )  # fmt: skip
 """The fields of `Keyspace` that an operator sets."""
 

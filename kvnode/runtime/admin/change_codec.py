@@ -29,10 +29,11 @@ from kvnode.core.ring.membership import (
     SteerTransfers,
     TransferAction,
 )
-from kvnode.core.ring.topology import Durability, Resolve
+from kvnode.core.ring.topology import Durability, Evict, Resolve
 from kvnode.runtime.settings.keys import TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
+from kvproto.sizes import parse_size
 
 _ORDERS = {
     kv_pb2.TRANSFERS_GO_ON: TransferAction.RESUME,
@@ -76,6 +77,8 @@ def _decoded(changes: Sequence[kv_pb2.Change], value_bytes: int) -> Iterator[Cha
                 yield AlterKeyspace(change.set_isolation.name, settings)
             case "set_feed":
                 yield AlterKeyspace(change.set_feed.name, _feed_settings(change.set_feed))
+            case "set_limit":
+                yield AlterKeyspace(change.set_limit.name, _limit_settings(change.set_limit))
             case "drop_keyspace":
                 yield DropKeyspace(change.drop_keyspace)
             case "create_user":
@@ -162,6 +165,16 @@ def _feed_settings(message: kv_pb2.KeyspaceFeed) -> dict[str, Any]:
         found["feed_s"] = message.feed_s
     if message.HasField("notify_keyspace_events"):
         found["notify_keyspace_events"] = normalized_flags(message.notify_keyspace_events)
+    return found
+
+
+def _limit_settings(message: kv_pb2.KeyspaceLimit) -> dict[str, Any]:
+    """Return the settings that the message sets, or raise ValueError if one is invalid."""
+    found: dict[str, Any] = {}
+    if message.HasField("max_bytes"):
+        found["max_bytes"] = parse_size(message.max_bytes)
+    if message.HasField("evict"):
+        found["evict"] = _one_of(Evict, message.evict, "evict")
     return found
 
 

@@ -26,7 +26,7 @@ from kvnode.core.ring.keyspaces.notification_flags import (
     announces_expiries,
     normalized_flags,
 )
-from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
+from kvnode.core.ring.topology import Durability, Evict, Keyspace, Member, NodeId, Resolve, Topology
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.keys import (
@@ -39,6 +39,7 @@ from kvnode.runtime.settings.keys import (
 )
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ConfigError, Setting, Source
 from kvproto.address import read_address
+from kvproto.sizes import parse_size
 
 __all__ = [
     "ClusterConfig",
@@ -334,6 +335,8 @@ def _keyspace(source: Source, name: str, table: Mapping[str, Any], nodes: int) -
     found["ttl_s"] = found.pop("ttl")
     found["resolve"] = Resolve(found["resolve"])
     found["durability"] = Durability(found["durability"])
+    found["max_bytes"] = parse_size(found["max_bytes"])
+    found["evict"] = Evict(found["evict"])
     return Keyspace(name=name, **found)
 
 
@@ -395,6 +398,8 @@ def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:
     # The defaults of these settings are omitted, because releases before 0.4.0 reject their keys.
     values["feed"] = keyspace.feed_s or None
     values["notify_keyspace_events"] = keyspace.notify_keyspace_events or None
+    values["max_bytes"] = keyspace.max_bytes or None
+    values["evict"] = None if keyspace.evict is Evict.NONE else keyspace.evict
     if keyspace.isolate_commands:
         values["isolate_commands"] = None
     return {setting.key: values[setting.key] for setting in KEYSPACE}

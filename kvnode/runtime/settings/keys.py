@@ -11,10 +11,11 @@ from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
 from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, FLAGS
-from kvnode.core.ring.topology import Durability, Resolve
+from kvnode.core.ring.topology import Durability, Evict, Resolve
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.toml import Setting
+from kvproto.sizes import is_size
 
 PARTITIONS_MAX: Final = 65_536
 REPLICAS_MAX: Final = 32
@@ -155,6 +156,20 @@ KEYSPACE: Final = (
         default="",
         doc="The flags that select Redis's keyspace notifications. If they include expiries, a "
         f"`feed` of 0 becomes {EXPIRIES_FEED_S}. With flags, every node must run 0.4.0 or later.",
+    ),
+    Setting(
+        key="max_bytes",
+        kind=toml.Kind('a number of bytes, or a size such as "5MB"', is_size),
+        default=0,
+        doc="The approximate limit on the live keys and values that each node holds. 0 means no "
+        "limit. With a limit, every node must run 0.4.0 or later.",
+    ),
+    Setting(
+        key="evict",
+        kind=toml.one_of(Evict),
+        default="none",
+        doc='What happens at `max_bytes`. "none" refuses further writes, and "lru" deletes the '
+        "least recently used keys.",
     ),
 )
 

@@ -9,6 +9,7 @@ import pytest
 
 from kvnode.core.ring.topology import (
     Durability,
+    Evict,
     Keyspace,
     Member,
     MemberState,
@@ -40,6 +41,8 @@ EVERYTHING = [
         feed_s=60,
         feed_since=7,
         notify_keyspace_events="AKE",
+        max_bytes=5_000_000,
+        evict=Evict.LRU,
     ),
 ]
 
