@@ -34,6 +34,7 @@ from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.reaping.cleanup import RecordCleanup
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
+from kvnode.core.recount import Recount
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
@@ -119,6 +120,7 @@ class Background:
         self.expiry_scan = ExpiryScan(registry, replica)
         self.timer_backfill = TimerBackfill(registry, replica.journal)
         self.trimmer = JournalTrimmer(registry, replica, limits.feed_bytes)
+        self.recount = Recount(registry, replica.live_bytes)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.integrity.on_scrubbed = self._on_scrubbed
 

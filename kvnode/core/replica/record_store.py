@@ -27,6 +27,7 @@ from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.replica.journal import Journal
+from kvnode.core.replica.live_bytes import LiveBytes
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.observers import RecordObserver
 from kvnode.core.replica.paxos_marks import PaxosMarks
@@ -86,6 +87,7 @@ class RecordStore:
         "damaged",
         "disputed",
         "journal",
+        "live_bytes",
         "marks",
         "node_clock",
         "observers",
@@ -116,6 +118,7 @@ class RecordStore:
         self.conflicts = conflicts
         self.request_ids = request_ids
         self.journal = journal
+        self.live_bytes = LiveBytes()
         self.tombstones = Tombstones(topology.partition_bits)
         self.precomputed = Precomputed()
         self.marks = marks or PaxosMarks()
@@ -157,6 +160,7 @@ class RecordStore:
         self._dropped = dropped_in(topology)
         self.marks.follow(topology.epoch)
         self.journal.follow(topology)
+        self.live_bytes.follow(topology)
         self.trees.follow(topology)
         self.proofs.follow(topology)
         began = [
@@ -216,13 +220,15 @@ class RecordStore:
 
     def save(self, batch: WriteBatch) -> None:
         """Add to a write batch the changes to the node clock, the hash trees, the Paxos state,
-        the journal and the set of partitions that are still catching up.
+        the journal, the live bytes and the set of partitions that are still catching up.
         """
         self.node_clock.save(batch)
         self.trees.save(batch)
         self.proofs.save(batch)
         if self.marks.changed:
             self.marks.save(batch)
+        if self.live_bytes.is_changed:
+            self.live_bytes.save(batch)
         if self.journal.pending:
             self.journal.save(batch, self.turn, self.wall_ms)
 
@@ -396,7 +402,7 @@ class RecordStore:
         is_copy: bool = False,
     ) -> None:
         """Store or remove a fetched key's record, and update the hash trees, the tombstone index,
-        the journal and the index of unresolved conflicts.
+        the journal, the live bytes and the index of unresolved conflicts.
 
         Args:
             key: The record's storage key.
@@ -434,6 +440,9 @@ class RecordStore:
                 self.journal.on_stored(key, old, new, is_open=is_open)
             elif old:
                 self.journal.on_removed(key, old)
+        if (counts := self.live_bytes.keyspaces) and (name := key[8 : key.index(0, 8)]) in counts:
+            counts[name].on_commit(key, old, new)
+            self.live_bytes.is_changed = True
         if is_open or was_open:
             batch.changes.append((Family.CONFLICTS, key, b"" if is_open else None))
             self.conflicts.note_open(is_open - was_open, key)
@@ -521,10 +530,11 @@ class RecordStore:
             verify(key, data)
             was_open = data[1] > 1 and is_open(decode(key, data))
             self.trees.note(key, data, None)
+            if count := self.live_bytes.of(key):
+                count.on_commit(key, data, None)
         except DamagedRecord:
             was_open = True  # The damaged record may have had an unresolved conflict.
-            self.trees.mark_unknown(self.trees.partition_of(key))
-            self.trees.census.change(-1)
+            self._uncount_damaged(key)
         self.tombstones.note(key, data, None, self.batch)
         self.batch.delete(Family.RECORDS, key)
         self._report_discarded(key)
@@ -533,6 +543,13 @@ class RecordStore:
         if was_open:
             self.batch.delete(Family.CONFLICTS, key)
             self.conflicts.note_open(-1, key)
+
+    def _uncount_damaged(self, key: StorageKey) -> None:
+        """Account for the removal of a damaged record, whose fingerprint and size are unknown."""
+        self.trees.mark_unknown(self.trees.partition_of(key))
+        self.trees.census.change(-1)
+        if count := self.live_bytes.of(key):
+            count.restart()
 
     def _report_discarded(self, key: StorageKey) -> None:
         for observer in self.observers:
@@ -548,6 +565,8 @@ class RecordStore:
         self.marks.drop_closed(partition)
         self.trees.clear(partition)
         self.tombstones.clear(partition)
+        for count in self.live_bytes.keyspaces.values():
+            count.on_cleared(partition)
         for observer in self.observers:
             observer.on_cleared(partition)
 
@@ -602,9 +621,7 @@ class RecordStore:
             raise RecordLimitExceeded(measure(state))
         self.note_lost(key)
         self._report_discarded(key)
-        # The damaged record's fingerprint is unknown, so the partition's tree must be rebuilt.
-        self.trees.mark_unknown(self.trees.partition_of(key))
-        self.trees.census.change(-1)
+        self._uncount_damaged(key)
         self._records[key] = None
         # Whether the damaged record had an unresolved conflict is unknown too. If the count of such
         # conflicts is now wrong, the periodic recount corrects it.
