@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 
+from kvclient._api.async_caching import AsyncCaching
 from kvclient._api.async_conditional import AsyncConditional
 from kvclient._api.async_counters import AsyncCounters
 from kvclient._api.async_expiry import AsyncExpiry
@@ -22,7 +23,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class AsyncKeys(AsyncConditional, AsyncCounters, AsyncExpiry, AsyncItemAccess):
+class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, AsyncItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
     async def get(

@@ -10,14 +10,16 @@ in `formats`. The subclasses that add listings are next to the classes that they
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from datetime import timedelta
 from functools import partial
 from types import EllipsisType
 
 from kvclient._api.async_keys import AsyncKeys
+from kvclient._api.background import AsyncCompute, async_result_of
 from kvclient._api.mixins import AsyncTypedItemAccess
 from kvclient._base.ttl import TTL
 from kvclient._calls.formats import Format, T, TypedItems, key_list
-from kvclient._calls.validation import Key
+from kvclient._calls.validation import Key, require_callable
 from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
 from kvclient.results import Latest, WriteResult
 
@@ -72,6 +74,45 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         with self._format.decoding_siblings(key):
             stored = await self._raw.get(key, r=r, timeout=timeout)
         return self._format.decode_found(key, stored, default)
+
+    async def get_or_set(
+        self,
+        key: Key,
+        compute: AsyncCompute[T],
+        *,
+        ttl: TTL = None,
+        lease: float | timedelta = 5,
+        wait: float | timedelta = 30,
+        timeout: float | None = None,
+    ) -> T:
+        """Return a key's decoded value. If the key is absent, one caller computes and stores it.
+
+        Args:
+            key: The key, as str or bytes.
+            compute: A function without arguments that returns the value. With asyncio it may return
+                an awaitable. A JSON view caches None like any other value.
+            ttl: The TTL of a computed value, as for `put`.
+            lease: Seconds or a timedelta after which others take over if this caller dies.
+            wait: Seconds or a timedelta to wait for other callers, before this one computes too.
+            timeout: Seconds for each request.
+
+        Returns:
+            The value as a `get` would decode it, even if this caller has computed it.
+
+        Raises:
+            DecodeError: The stored value is not in the view's format.
+            KVError: As for the keyspace's `get_or_set`.
+        """
+        require_callable("compute", compute)
+
+        async def encoded() -> bytes:
+            return self._format.encode(await async_result_of(compute))
+
+        with self._format.decoding_siblings(key):
+            stored = await self._raw.get_or_set(
+                key, encoded, ttl=ttl, lease=lease, wait=wait, timeout=timeout
+            )
+        return self._format.decode(key, stored)
 
     async def put(
         self,

@@ -1,4 +1,4 @@
-"""Sleeping and background work, which the sync and the async client cannot share.
+"""Sleeping, callbacks and background work, which the sync and the async client cannot share.
 
 Each name has a sync and an async version, so that code which is generated from the async API uses
 the sync one.
@@ -9,8 +9,24 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, TypeAlias, TypeVar
+
+T = TypeVar("T")
+
+Compute: TypeAlias = Callable[[], T]
+AsyncCompute: TypeAlias = Callable[[], Awaitable[T] | T]
+
+
+def result_of(compute: Compute[T]) -> T:
+    """Call a function of the application."""
+    return compute()
+
+
+async def async_result_of(compute: AsyncCompute[T]) -> T:
+    """Call a function of the application, and await its result if that is awaitable."""
+    result = compute()
+    return await result if isinstance(result, Awaitable) else result
 
 
 def sleep(seconds: float) -> None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from kvclient._api.caching import Caching
 from kvclient._api.conditional import Conditional
 from kvclient._api.counters import Counters
 from kvclient._api.expiry import Expiry
@@ -23,7 +24,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class Keys(Conditional, Counters, Expiry, ItemAccess):
+class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
     def get(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> bytes | None:

@@ -173,6 +173,12 @@ def require_several(given: object, message: str) -> None:
         raise TypeError(f"{message}, got {type(given).__name__}")
 
 
+def require_callable(name: str, given: object) -> None:
+    """Raise TypeError unless an argument is a function."""
+    if not callable(given):
+        raise TypeError(f"{name} must be a function, got {type(given).__name__}")
+
+
 def key_bytes(key: Key) -> bytes:
     """Validate a key and return it as bytes."""
     return cast("bytes", _name_of(b"", key))

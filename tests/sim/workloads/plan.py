@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from kvnode.core.ring.topology import Durability, Keyspace, Resolve
+from kvnode.core.ring.topology import Durability, Evict, Keyspace, Resolve
 
 FORMAT = 1
 
@@ -191,4 +191,5 @@ def _operation(
 
 def _keyspace(data: dict[str, Any]) -> Keyspace:
     resolve, durability = Resolve(data.pop("resolve")), Durability(data.pop("durability"))
-    return Keyspace(**data, resolve=resolve, durability=durability)
+    evict = Evict(data.pop("evict", Evict.NONE))
+    return Keyspace(**data, resolve=resolve, durability=durability, evict=evict)
