@@ -18,6 +18,7 @@ from typing import Any
 import uvloop
 
 from bench import (
+    cache,
     cas,
     compare,
     data_types,
@@ -250,6 +251,15 @@ def change_feed(arguments: argparse.Namespace) -> int:
     return _show_rows("feed", arguments, rows)
 
 
+def hit_rates(arguments: argparse.Namespace) -> int:
+    """Print the hit rates of an evicting keyspace and of Redis on the same trace."""
+    rows = cache.measure(
+        keys=arguments.keys, resident=arguments.resident, requests=arguments.requests,
+        seconds=arguments.seconds, parent=arguments.dir,
+    )  # fmt: skip
+    return _show_rows("cache", arguments, rows)
+
+
 def under_overload(arguments: argparse.Namespace) -> int:
     """Print the outcomes of puts on throttled nodes, for each number of writers."""
     rows = overload.measure(
@@ -325,6 +335,7 @@ _DOES = {
     "cas": compare_and_set,
     "isolation": isolation_cost,
     "feed": change_feed,
+    "cache": hit_rates,
     "overload": under_overload,
     "resp": redis_protocol,
     "types": typed_keys,

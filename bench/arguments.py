@@ -112,6 +112,14 @@ def _add_feed(parser: argparse.ArgumentParser) -> None:
     _add_resp(parser)
 
 
+def _add_cache(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--keys", type=_positive, default=50_000, metavar="N")
+    parser.add_argument("--resident", type=_positive, default=5_000, help="keys that fit")
+    parser.add_argument("--requests", type=_positive, default=75_000, metavar="N")
+    parser.add_argument("--seconds", type=_duration, default=25.0, help="duration of each run")
+    _add_folder(parser)
+
+
 def _add_overload(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--run-ms", type=_duration, default=10.0, help="of every 100 ms")
     parser.add_argument("--writers", type=_positive, nargs="+", default=[200, 4_000], metavar="N")
@@ -364,6 +372,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
     "isolation": ("measure what isolation costs Redis commands", _add_isolation),
     "feed": ("measure the cost, throughput and delay of the change feed", _add_feed),
+    "cache": ("compare the hit rate of eviction with that of Redis", _add_cache),
     "overload": ("measure puts on nodes with a CPU quota", _add_overload),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
