@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.model import cache
 from tests.model.clients import NEW
 from tests.model.reading import contents_of
 from tests.model.reference.copies import Contents, check_contents
@@ -30,6 +31,8 @@ def audit(world: World) -> None:
     """
     world.clients.disconnect(NEW)
     _compare_topology(world)
+    if world.cache:
+        world.cache.compare()
     conflicts = world.caller.insist(
         "listing conflicts", lambda: world.admin.conflicts(state="open")
     )
@@ -60,6 +63,7 @@ def _compare_topology(world: World) -> None:
             each.durability,
         )
         for name, each in topology.keyspaces.items()
+        if name != cache.KEYSPACE
     }
     expected = sorted(world.layout.members), world.layout.keyspaces
     if (members, keyspaces) != expected:

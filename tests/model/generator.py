@@ -12,6 +12,7 @@ from collections import deque
 
 from tests.model.reference.layout import Layout
 from tests.model.steps.base import DRAWS, INTERLEAVED_DRAWS, USER_DRAWS, Draw, Step
+from tests.model.steps.caches import UseCache
 from tests.model.steps.feeds import FollowFeeds
 
 _TRIES = 12
@@ -21,7 +22,7 @@ _TRIES = 12
 def generate(seed: int, layout: Layout, rounds: int = 1, *, users: bool = False) -> list[Step]:
     """Return the steps for a seed. `layout` is the initial layout, and is modified."""
     rng, other_rng = random.Random(seed), random.Random(f"interleaved {seed}")
-    steps: list[Step] = [FollowFeeds()]
+    steps: list[Step] = [FollowFeeds(), UseCache()]
     registered = [*DRAWS, *USER_DRAWS] if users else DRAWS
     for _ in range(rounds):
         waiting = deque((draw, _TRIES) for draw in _shuffled(registered, rng))

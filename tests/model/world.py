@@ -13,6 +13,7 @@ from typing import Any
 import kvclient
 from kvclient.testing import Cluster
 from kvclient.testing.process import command_found
+from tests.model.cache import Cache
 from tests.model.calls import Caller, is_transient
 from tests.model.clients import NEW, Clients, EventLoop
 from tests.model.commands import CommandProcess
@@ -55,6 +56,7 @@ class World:
             the Redis protocol.
         has_conditional_writes: the cluster has answered its first conditional call.
         follows_feeds: the step FollowFeeds has run.
+        cache: the evicting keyspace, once the step UseCache has run.
     """
 
     def __init__(
@@ -109,6 +111,7 @@ class World:
         self.has_conditional_writes = False
         self.follows_feeds = False
         self.consumers = Consumers(self)
+        self.cache: Cache | None = None
 
     def seeds(self) -> list[str]:
         return [self.cluster.node(node).address for node in self.layout.members]
@@ -157,5 +160,7 @@ class World:
     def end_step(self) -> None:
         self.may_be_behind |= self.layout.impaired
         self.consumers.on_step()
+        if self.cache:
+            self.cache.on_step()
         self.clients.disconnect(NEW)
         self.health.check()

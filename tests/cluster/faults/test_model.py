@@ -11,6 +11,7 @@ from tests.model.reference.layout import Layout
 from tests.model.replay import parse_steps
 from tests.model.runner import Runner
 from tests.model.steps.base import STEP_TYPES
+from tests.model.steps.caches import UseCache
 from tests.model.steps.feeds import FollowFeeds
 from tests.model.steps.keys import Put, PutMany
 from tests.model.steps.typed import KEYS as TYPED_KEYS
@@ -54,15 +55,17 @@ def test_the_quick_seed_uses_every_step_and_needs_anti_entropy():
 def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
     runner = Runner(shrink_s=60)
     steps = runner.steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)
-    steps.remove(FollowFeeds())  # It would add a tenth to the time. The next test covers it.
+    for costly in (FollowFeeds(), UseCache()):  # The next test covers these.
+        steps.remove(costly)
     check(runner, steps, tmp_path, f"seed {QUICK_SEED}")
 
 
 @pytest.mark.slow
-def test_the_views_of_feed_consumers_equal_the_store_through_faults_and_a_join(tmp_path):
+def test_feeds_and_eviction_agree_with_the_model_through_faults_and_a_join(tmp_path):
     steps = parse_steps(
         """
         FollowFeeds()
+        UseCache()
         CreateKeyspace(keyspace='red', settings={'resolve': 'siblings'})
         PutMany(collection='large', count=200)
         Put(key='k0')
@@ -88,6 +91,8 @@ def test_the_views_of_feed_consumers_equal_the_store_through_faults_and_a_join(t
     assert result.failure is None
     assert len(result.steps) == len(steps) + 1
     assert result.notes["feeds compared"] == 6
+    assert result.notes["cached keys compared"] > 0
+    assert result.notes["cached keys evicted"] > 0
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from tests.model.steps import (
     backups,
+    caches,
     collections,
     conditional,
     counters,
@@ -19,6 +20,7 @@ from tests.model.steps import (
 
 __all__ = [
     "backups",
+    "caches",
     "collections",
     "conditional",
     "counters",

@@ -1,0 +1,25 @@
+"""The step that creates the evicting keyspace (tests/model/cache.py)."""
+
+from __future__ import annotations
+
+import kvclient
+from tests.model.cache import KEYSPACE, MAX_BYTES, Cache
+from tests.model.steps.base import Step, step
+from tests.model.steps.keyspaces import change_topology, wait_until_known
+
+
+@step()
+class UseCache(Step):
+    """From now on, each step is followed by writes and reads in an evicting keyspace."""
+
+    def is_possible(self, layout):
+        return not layout.impaired
+
+    def run(self, world):
+        def create(db):
+            db.create_keyspace(KEYSPACE, sloppy=False, max_bytes=MAX_BYTES, evict="lru")
+
+        if world.is_this_version and world.cache is None:
+            change_topology(world, "admin", create, kvclient.InvalidRequest)
+            wait_until_known(world)
+            world.cache = Cache(world)
