@@ -7,6 +7,7 @@ begin with `MEMBER_MARK` and a letter. See docs/internals/data-types.md.
 
 from __future__ import annotations
 
+import struct
 from enum import IntEnum
 from typing import Final
 
@@ -18,6 +19,10 @@ TYPED_MARK: Final = MARK + b"typed\0"
 """The start of the value that a header has inside a node. No client receives that value."""
 WRONG_TYPE: Final = "wrong type: "
 """The start of the message with which a node refuses to treat a typed key as a value."""
+CLAIM_MARK: Final = b"\0\1"
+"""The start of a claim, which replaces an item of a list while a command takes that item."""
+CLAIM_HEAD: Final = struct.Struct("<12sQQHB")
+"""The fields that follow `CLAIM_MARK`. kvnode.redis.state.list_entries describes them."""
 
 
 class KeyType(IntEnum):
@@ -65,6 +70,15 @@ def type_in(value: bytes | None) -> KeyType | None:
 def type_of_member(entry: bytes) -> KeyType | None:
     """Return the type whose letter follows `MEMBER_MARK` in an entry key, or None for no type's."""
     return _TYPES.get(entry[len(MEMBER_MARK)]) if len(entry) > len(MEMBER_MARK) else None
+
+
+def is_pop_claim(entry: bytes, value: bytes) -> bool:
+    """Return whether an entry holds a claim on a list's item that moves to no other list."""
+    is_claim = entry.startswith(MEMBER_MARK + KeyType.LIST.letter) and value.startswith(CLAIM_MARK)
+    if not is_claim or len(value) < len(CLAIM_MARK) + CLAIM_HEAD.size:
+        return False
+    _, _, _, destination_bytes, _ = CLAIM_HEAD.unpack_from(value, len(CLAIM_MARK))
+    return not destination_bytes
 
 
 def wrong_type(found: KeyType) -> str:

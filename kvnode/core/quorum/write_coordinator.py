@@ -32,6 +32,7 @@ from kvnode.core.quorum.operations import Operations, Route
 from kvnode.core.quorum.read import Then
 from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
 from kvnode.core.quorum.replication import Replication
+from kvnode.core.quorum.size_limit import limit_refusal
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.quorum.write_quorums import by_need, lacking
 from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
@@ -141,6 +142,8 @@ class WriteCoordinator:
             self.forwards.forward(origin, write, replica.number)
         elif replica.refuses and replica.refusal(is_delete=operation.frees_space):
             self._forward(origin, write, route, _NO_SPACE)
+        elif write.keyspace.max_bytes and (why := limit_refusal(replica, write)):
+            self._refuse(origin, write, why)
         elif (route.can_meet_w and self._ops.reachable >= route.peers) or self._has_quorum(
             origin, write, route, self._ops.nearest(route.holders)
         ):
@@ -215,7 +218,8 @@ class WriteCoordinator:
             if node in declined:
                 continue
             if node == number:
-                if (why := self._proposer.obstacle(write)) is None:
+                why = limit_refusal(self._replica, write) if write.keyspace.max_bytes else None
+                if (why := why or self._proposer.obstacle(write)) is None:
                     self._proposer.submit(origin, write)
                     return
                 reasons.append(why)
@@ -265,6 +269,8 @@ class WriteCoordinator:
             return False
         if self._replica.refusal(is_delete=write.operation.frees_space) is not None:
             self._refuse(origin, write, _NO_SPACE)
+        elif write.keyspace.max_bytes and (why := limit_refusal(self._replica, write)):
+            self._refuse(origin, write, why)
         elif self._has_quorum(origin, write, route, healthy):
             try:
                 applied = self._fallback.coordinate(write, away[0])

@@ -14,11 +14,10 @@ is the item itself, unless it begins with a zero byte:
 
 from __future__ import annotations
 
-import struct
 from random import Random
 from typing import Final, NamedTuple
 
-from kvproto.typed_keys import KeyType
+from kvproto.typed_keys import CLAIM_HEAD, CLAIM_MARK, KeyType
 
 FIRST: Final = KeyType.LIST.letter
 """Sorts before every position."""
@@ -29,8 +28,7 @@ CLAIM_BYTES = 64
 """A claim is at most this much larger than its item, not counting the key that it moves to."""
 _UNIQUE_BYTES = 6
 _MIDDLE = 1 << 63
-_ESCAPED, _CLAIMED = b"\0\0", b"\0\1"
-_CLAIM = struct.Struct(f"<{COMMAND_ID_BYTES}sQQHB")
+_ESCAPED = b"\0\0"
 
 
 class Destination(NamedTuple):
@@ -53,8 +51,8 @@ class Claim(NamedTuple):
     def encoded(self) -> bytes:
         """Return the value that replaces the item."""
         key, name, stamp = self.destination or (b"", b"", 0)
-        head = _CLAIM.pack(self.command, self.written, stamp, len(key), len(name))
-        return b"".join((_CLAIMED, head, key, name, self.item))
+        head = CLAIM_HEAD.pack(self.command, self.written, stamp, len(key), len(name))
+        return b"".join((CLAIM_MARK, head, key, name, self.item))
 
 
 def stored(item: bytes) -> bytes:
@@ -69,10 +67,10 @@ def item_in(value: bytes) -> bytes:
 
 def claim_in(value: bytes) -> Claim | None:
     """Return the claim in a value, or None if the value is an item."""
-    at = len(_CLAIMED) + _CLAIM.size
-    if not value.startswith(_CLAIMED) or len(value) < at:
+    at = len(CLAIM_MARK) + CLAIM_HEAD.size
+    if not value.startswith(CLAIM_MARK) or len(value) < at:
         return None
-    command, written, stamp, key_bytes, name_bytes = _CLAIM.unpack_from(value, len(_CLAIMED))
+    command, written, stamp, key_bytes, name_bytes = CLAIM_HEAD.unpack_from(value, len(CLAIM_MARK))
     middle, end = at + key_bytes, at + key_bytes + name_bytes
     destination = Destination(value[at:middle], value[middle:end], stamp) if key_bytes else None
     return Claim(command, value[end:], written, destination)
