@@ -17,6 +17,7 @@ from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
 from kvnode.core.conflicts.log_handoff import LogHandoff
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
+from kvnode.core.eviction.evictor import Evictor
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
@@ -31,6 +32,7 @@ from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.messages import NodeNumber
 from kvnode.core.paxos.proposer import Proposer
+from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.reaping.cleanup import RecordCleanup
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
@@ -76,11 +78,12 @@ class Background:
         proposer: Proposer,
         limits: Limits,
         *,
-        is_healthy: Callable[[NodeNumber], bool],
+        coordinator: Coordinator,
         disk_usage: Callable[[], DiskUsage],
         failures: JobFailures,
     ) -> None:
         """Create the services. The jobs that `failures` names start paused."""
+        is_healthy = coordinator.is_healthy
         self._replica = replica
         self._hints = hints
         self._epochs = OwnershipEpochs(replica.topology)
@@ -121,6 +124,7 @@ class Background:
         self.timer_backfill = TimerBackfill(registry, replica.journal)
         self.trimmer = JournalTrimmer(registry, replica, limits.feed_bytes)
         self.recount = Recount(registry, replica.live_bytes)
+        self.evictor = Evictor(registry, replica, coordinator, limits)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.integrity.on_scrubbed = self._on_scrubbed
 

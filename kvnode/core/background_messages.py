@@ -270,6 +270,21 @@ class PrunedResponse(NamedTuple):
     is_done: bool
 
 
+# ---- eviction -------------------------------------------------------------------------------
+
+
+class KeysUsed(NamedTuple):
+    """Notifies a replica that clients have just read some of its keys."""
+
+    hashes: tuple[int, ...]
+    """The CRC-32 of each storage key."""
+
+    @property
+    def id(self) -> int:
+        """Return the request id 0, which marks a message that gets no response."""
+        return 0
+
+
 ExchangeRequest = RootsRequest | HashesRequest | KeysRequest | TakeOver
 ExchangeResponse = RootsResponse | HashesResponse | KeysResponse
 EXCHANGE_REQUESTS = (
@@ -279,6 +294,7 @@ EXCHANGE_REQUESTS = (
     TakeOver,
     SliceRequest,
     JournalRequest,
+    KeysUsed,
 )
 EXCHANGE_RESPONSES = (
     RootsResponse,
@@ -290,7 +306,7 @@ EXCHANGE_RESPONSES = (
 )
 SettleRequest = StateRequest | LogLosers | Prune | KeepLosers
 SettleResponse = StateResponse | LoggedResponse | PrunedResponse
-BackgroundRequest = ExchangeRequest | SettleRequest | SliceRequest | JournalRequest
+BackgroundRequest = ExchangeRequest | SettleRequest | SliceRequest | JournalRequest | KeysUsed
 BackgroundResponse = (
     ExchangeResponse | SettleResponse | SliceResponse | JournalResponse | JournalWake
 )
@@ -307,7 +323,7 @@ def refuse(request: BackgroundRequest) -> BackgroundResponse | None:
             return HashesResponse(request.id, is_known=False, hashes=())
         case KeysRequest():
             return KeysResponse(request.id, False, (), (), is_last=False, covered=b"")
-        case TakeOver():
+        case TakeOver() | KeysUsed():
             return None
         case StateRequest():
             return StateResponse(request.id, is_known=False, actor=0, is_same=False, record=b"")

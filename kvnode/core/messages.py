@@ -19,6 +19,7 @@ from kvnode.core.background_messages import (
     BackgroundResponses,
     ExchangeRequest,
     ExchangeResponse,
+    KeysUsed,
     SettleRequest,
     SettleResponse,
 )
@@ -175,6 +176,7 @@ PeerMessage = (
     | JournalRequest
     | JournalResponse
     | JournalWake
+    | KeysUsed
     | Ballot
     | MemberStatus
 )

@@ -30,6 +30,8 @@ from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.eligibility import Eligibility
 from kvnode.core.conflicts.restoring import restore
 from kvnode.core.constants import SERVED_US, SERVICE_DELAY_US
+from kvnode.core.eviction.evictor import EVICTION_DELAY_US
+from kvnode.core.eviction.runner import EVICTION_SESSION
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.feed.coordinator import FeedCoordinator
 from kvnode.core.feed.local_requests import LocalRequests
@@ -162,11 +164,12 @@ class Node:
         )
         self.background = background = Background(
             self.replica, self.fallback, hints, self.proposer, limits,
-            is_healthy=self.coordinator.is_healthy, disk_usage=disk_usage,
+            coordinator=self.coordinator, disk_usage=disk_usage,
             failures=job_failures or {},
         )  # fmt: skip
         self.handoff, self.integrity = background.handoff, background.integrity
         self.rebalancer, self.jobs = background.rebalancer, background.supervisor
+        self.evictor = background.evictor
         self._services = background.registry
         self._skews = ClockSkews(max_skew_ms=limits.max_skew_ms)
         self.plan = PrefetchPlanner(self.coordinator, self.fallback, self._services, self.jobs).plan
@@ -239,7 +242,7 @@ class Node:
         The caller must have no earlier event queued and no batch left to write. Returns the
         messages to send, or None if the event was not handled and must go through `apply`.
         """
-        if event.reads or event.forwards:
+        if event.reads or event.forwards or self.evictor.runner.awaited:
             return None
         if self.feed.local.pending and self.coordinator.conditional.queues.rounds:
             return None  # The feed may be waiting for the Paxos round that these complete.
@@ -315,6 +318,10 @@ class Node:
         if self.feed.due_at is not None or self.feed.local.pending:
             is_sure = self._skews.is_confirmed(len(replica.topology.members))
             self.feed.run(out, now, wall_ms if is_sure else 0)
+        if EVICTION_SESSION in out.clients:
+            self._services.wake()
+        elif replica.live_bytes.is_changed or self.coordinator.usage.unreported:
+            self._services.wake(Instant(now + EVICTION_DELAY_US))
         if now >= self._services.due_at or replica.damaged or replica.disputed:
             self._run_services()
         elif hints or replica.conflicts.changes != self._conflict_changes:

@@ -160,6 +160,10 @@ class Card:
         for index in range(self.count):
             yield name[: -_INDEX.size] + _INDEX.pack(index)
 
+    def last_part(self, name: bytes) -> bytes:
+        """Return the key of the last part. `name` is the card's own key."""
+        return name[: -_INDEX.size] + _INDEX.pack(max(0, self.count - 1))
+
 
 def is_part_key(key: bytes) -> bool:
     """Return whether a key is reserved for a part of a large value, or for its `Card` record."""

@@ -928,6 +928,7 @@ class ExchangeAsks(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     TAKE_OVER_FIELD_NUMBER: _builtins.int
     JOURNALS_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def roots(self) -> _containers.RepeatedCompositeFieldContainer[Global___AskRoots]: ...
     @_builtins.property
@@ -940,6 +941,10 @@ class ExchangeAsks(_message.Message):
     def journals(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalRequest]:
         """Never sent to a release before 0.4.0."""
 
+    @_builtins.property
+    def used(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeysUsed]:
+        """Never sent to a release before 0.4.0."""
+
     def __init__(
         self,
         *,
@@ -948,14 +953,37 @@ class ExchangeAsks(_message.Message):
         keys: _abc.Iterable[Global___AskKeys] | None = ...,
         take_over: _abc.Iterable[Global___TakeOver] | None = ...,
         journals: _abc.Iterable[Global___JournalRequest] | None = ...,
+        used: _abc.Iterable[Global___KeysUsed] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "take_over", b"take_over"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "take_over", b"take_over", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExchangeAsks: _TypeAlias = ExchangeAsks  # noqa: Y015
+
+@_typing.final
+class KeysUsed(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HASH_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def hash(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The CRC-32 of each storage key that clients have just read."""
+
+    def __init__(
+        self,
+        *,
+        hash: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeysUsed: _TypeAlias = KeysUsed  # noqa: Y015
 
 @_typing.final
 class AskRoots(_message.Message):

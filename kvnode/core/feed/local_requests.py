@@ -7,10 +7,11 @@ from typing import Any
 
 from kvnode.core.messages import Outbox, SessionId
 from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.quorum.usage import OWN_SESSIONS
 from kvnode.core.replica.replica import Replica
 from kvnode.core.scan_messages import ClientLists
 
-FEED_SESSION = SessionId(1 << 62)
+FEED_SESSION = SessionId(OWN_SESSIONS)
 """The pseudo client session of the feed. No real session gets so high a number."""
 
 

@@ -41,6 +41,7 @@ class JobName(StrEnum):
     TREE_REBUILD = "tree-rebuild"
     SUMMARIES = "summaries"
     FEED = "feed"
+    EVICTION = "eviction"
 
 
 class JobFailed(Exception):

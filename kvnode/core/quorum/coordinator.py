@@ -26,6 +26,7 @@ from kvnode.core.messages import (
     ClientGet,
     ClientWrite,
     Failure,
+    GetResult,
     Instant,
     NodeNumber,
     Outbox,
@@ -73,7 +74,7 @@ class Coordinator:
 
     __slots__ = (
         "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_quorums", "_replica",
-        "_writes", "conditional", "direct",
+        "_writes", "conditional", "direct", "usage",
     )  # fmt: skip
 
     def __init__(
@@ -104,6 +105,7 @@ class Coordinator:
         self._own_reads: list[ReplicaRead] = []
         self._quorums: tuple[Topology, _QuorumCache] = replica.topology, {}
         """The quorums of strict reads in one topology, by partition, keyspace and generation."""
+        self.usage = self._ops.usage
         self.direct = DirectReader(self._ops, replica, cluster_key)
 
     @property
@@ -254,6 +256,10 @@ class Coordinator:
         writes.
         """
         self._writes.start(origin, writes)
+
+    def read_record(self, request: ClientGet, then: Then) -> None:
+        """Start a quorum read for a background job, which receives the merged record."""
+        self._start_read(0, request, then)
 
     def _start_read(self, origin: int, request: ClientGet, then: Then | None) -> None:
         """Start a quorum read. Its result goes to the callback `then` if there is one, and
@@ -433,6 +439,8 @@ class Coordinator:
         elif (result := op.result(reply, self._cluster_key, ops.wall_ms)) is not None:
             del ops.table[op.id]
             ops.out.answer(SessionId(op.origin), result)
+            if op.request.keyspace.max_bytes:
+                self._note_read(op, result)
         else:
             return False
         self._hedging.note(node, ops.now - op.started_us)
@@ -570,9 +578,16 @@ class Coordinator:
             for version in merged.versions:
                 self._replica.clock.observe(version.timestamp, self._ops.wall_ms)
         if op.then is None:
-            self._ops.answer(op.origin, answer(op, decision, merged, self._cluster_key))
+            result = answer(op, decision, merged, self._cluster_key)
+            self._ops.answer(op.origin, result)
+            if op.request.keyspace.max_bytes:
+                self._note_read(op, result)
         else:
             op.then(merged, op.replies.usable_owners >= op.request.r)
+
+    def _note_read(self, op: OptimisticRead | ReadOp, result: GetResult | Failure) -> None:
+        if isinstance(result, GetResult):
+            self.usage.on_read(op.origin, op.request, is_hit=result.value is not None)
 
     def fail(self, op: ReadOp, failure: Failure) -> None:
         """Remove a failed read, and report the failure to the client or to the read's callback."""

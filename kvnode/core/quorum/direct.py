@@ -66,6 +66,8 @@ class DirectReader:
             return False
         if result is None or (get.watermark and not self._has_passed(get)):
             return False
+        if get.keyspace.max_bytes:
+            self._ops.usage.on_read(session, get, is_hit=result.value is not None)
         self._ops.out.answer(session, result, durable=replica.is_dirty(key))
         return True
 

@@ -32,6 +32,7 @@ from kvnode.core.quorum.forward_op import ForwardOp
 from kvnode.core.quorum.optimistic_read import OptimisticRead
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.replies import UNREACHED
+from kvnode.core.quorum.usage import Usage
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.quorum.write_quorums import JointQuorum, WriteQuorum, lacking
 from kvnode.core.replica.replica import Replica
@@ -73,7 +74,7 @@ class Operations:
 
     __slots__ = (
         "_next_id", "_ownership", "_replica", "_routes", "clock_is_off", "now", "out", "reachable",
-        "suspects", "table", "wall_ms", "wheel",
+        "suspects", "table", "usage", "wall_ms", "wheel",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, *, first_id: int) -> None:
@@ -83,6 +84,7 @@ class Operations:
         self._next_id = first_id
         self.table: dict[int, InFlight] = {}
         """The operations by id. A batch of writes is listed under the id of each write."""
+        self.usage = Usage()
         self.wheel = TimerWheel()
         self.out = Outbox()
         self.now = Instant(0)

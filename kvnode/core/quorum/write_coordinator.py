@@ -127,6 +127,8 @@ class WriteCoordinator:
         replica, operation = self._replica, write.operation
         if operation.feature is not None and self._refuse_unsupported(origin, write):
             return None
+        if write.keyspace.max_bytes and (operation.requires_read or type(operation) is Conditional):
+            self._ops.usage.on_use(origin, write.key, write.keyspace)
         if type(operation) is Conditional:
             self._find_proposer(origin, write, operation)
         elif type(operation) is Increment and (first := self._preferred(write, operation)):

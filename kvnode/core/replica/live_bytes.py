@@ -38,6 +38,8 @@ _CLOCK_STEP_MS = 2_000
 
 _Sizes = Sequence[tuple[int, int]]
 """For each of a record's values, its bytes and the time at which it stops counting."""
+_DELETED: _Sizes = ((0, 0),)
+"""The sizes of a record that holds only tombstones."""
 
 
 def live_size(key: StorageKey, data: bytes | None, now_ms: int) -> int:
@@ -53,14 +55,14 @@ def _sizes(key: StorageKey, data: bytes | None) -> _Sizes:
         fields = META.unpack_from(data, metadata_end(data) - META.size)
         _, _, timestamp, _, expires_ms, length, flags, type_tag, _, _ = fields
         if flags & TOMBSTONE:
-            return ()
+            return _DELETED
         if not type_tag:
             return ((key_size + length, _counts_until(timestamp, expires_ms)),)
     return [
         (key_size + len(each.value), _counts_until(each.timestamp, each.expires_ms))
         for each in visible(decode(key, data, is_verified=True), 0)
         if not each.is_tombstone
-    ]
+    ] or _DELETED
 
 
 def _counts_until(timestamp: int, expires_ms: int) -> int:
@@ -79,7 +81,7 @@ class KeyspaceBytes:
 
     __slots__ = (
         "_bits", "_changed", "_cursor", "_expiring", "_times", "keyspace", "now_ms", "partitions",
-        "total",
+        "tombstones", "total",
     )  # fmt: skip
 
     def __init__(self, keyspace: Keyspace, partition_bits: int) -> None:
@@ -95,6 +97,8 @@ class KeyspaceBytes:
         """Have all records counted again. The total remains as the estimate."""
         self.partitions: dict[Partition, int] = {}
         """The bytes in each partition. They are too low until `is_counted`."""
+        self.tombstones: dict[Partition, int] = {}
+        """The number of deleted records in each partition."""
         self._expiring: dict[int, dict[Partition, int]] = {}
         self._times: list[int] = []
         """The keys of `_expiring`, as a heap."""
@@ -126,6 +130,7 @@ class KeyspaceBytes:
     def on_cleared(self, partition: Partition) -> None:
         """Subtract a partition whose records have all been removed."""
         self.total = max(0, self.total - self.partitions.pop(partition, 0))
+        self.tombstones.pop(partition, None)
         for sizes in self._expiring.values():
             sizes.pop(partition, None)
         self._changed = None
@@ -162,6 +167,8 @@ class KeyspaceBytes:
     def _count(self, key: StorageKey, sizes: _Sizes, sign: int) -> int:
         """Add values to their partition or subtract them, and return the change in bytes."""
         partition, change = partition_of_key(key, self._bits), 0
+        if sizes is _DELETED:
+            self.tombstones[partition] = self.tombstones.get(partition, 0) + sign
         for size, until_ms in sizes:
             if until_ms <= self.now_ms:
                 continue

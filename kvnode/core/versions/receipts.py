@@ -16,6 +16,7 @@ import struct
 from typing import NamedTuple
 
 from kvnode.core.versions.hlc import LOGICAL_BITS
+from kvproto.conditional import Verdict
 
 RECEIPTS_MAX = 256
 """The maximum number of receipts that a key keeps."""
@@ -68,3 +69,11 @@ def trim_receipts(receipts: bytes, horizon: int, now_ms: int) -> tuple[bytes, in
 def latest_request(receipts: bytes) -> int:
     """Return the latest request timestamp among the receipts, or 0 if there are none."""
     return max([fields[1] for fields in _RECEIPT.iter_unpack(receipts)], default=0)
+
+
+def has_put(receipts: bytes, version: int) -> bool:
+    """Return whether a receipt shows that a put, and no ADD, wrote this version.
+
+    An ADD whose sum is 0 looks like a put. It is as good as absent to the next ADD.
+    """
+    return any(fields[2:] == (Verdict.WON, version, 0) for fields in _RECEIPT.iter_unpack(receipts))

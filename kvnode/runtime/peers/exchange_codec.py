@@ -17,6 +17,7 @@ from kvnode.core.background_messages import (
     HashesResponse,
     KeysRequest,
     KeysResponse,
+    KeysUsed,
     PartitionRoot,
     RootComparison,
     RootResult,
@@ -45,7 +46,7 @@ from kvnode.runtime.peers.slice_codec import (
 from kvproto import peer_pb2
 
 ItemT = TypeVar("ItemT")
-_Request = ExchangeRequest | SliceRequest | JournalRequest
+_Request = ExchangeRequest | SliceRequest | JournalRequest | KeysUsed
 _Response = ExchangeResponse | SliceResponse | JournalResponse | JournalWake
 _VERDICTS = tuple(RootComparison)
 _LIST_MAX = 65_536
@@ -82,6 +83,8 @@ def encode_exchange_requests(columns: peer_pb2.ExchangeAsks, requests: Sequence[
                 encode_slice_request(columns.keys.add(), request)
             case JournalRequest():
                 encode_journal_request(columns.journals.add(), request)
+            case KeysUsed(hashes):
+                columns.used.add(hash=hashes)
             case _:
                 assert_never(request)
 
@@ -110,6 +113,7 @@ def decode_exchange_requests(
     requests += [
         TakeOver(o.id, Partition(o.partition), o.report, o.proven) for o in columns.take_over
     ]
+    requests += [KeysUsed(_bounded(each.hash)) for each in columns.used]
     try:
         requests += map(decode_journal_request, columns.journals)
     except ValueError as exc:
@@ -207,6 +211,8 @@ def payload(message: _Request | _Response) -> int:
             return sum(16 + len(answer.report) + len(answer.paxos) for answer in answers)
         case TakeOver():
             return len(message.report)
+        case KeysUsed():
+            return 4 * len(message.hashes)
         case HashesResponse():
             return 8 * len(message.hashes)
         case KeysResponse():

@@ -1,0 +1,1 @@
+"""Evicts the least recently used keys of a keyspace that exceeds its size limit."""

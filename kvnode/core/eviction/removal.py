@@ -1,0 +1,180 @@
+"""The steps that evict one key, for each kind of value.
+
+A removal is a generator. It yields lists of requests without ids and deadlines, and receives their
+results (kvnode.core.eviction.runner). All writes are ordinary deletes. A removal can be abandoned
+at any step, because a later sample finds the members or parts that it has left.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+
+from kvnode.core.batch import Family, is_end
+from kvnode.core.eviction.protection import is_protected
+from kvnode.core.eviction.recency import Recency
+from kvnode.core.eviction.runner import LocalRead, Postponed, QuorumRead, Steps, Write
+from kvnode.core.eviction.sampling import Candidate, manifest_in, written_ms
+from kvnode.core.keys import StorageKey, called, encode_key, is_part, is_plain, members_of
+from kvnode.core.messages import Scan
+from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Record
+from kvnode.core.versions.paxos_note import is_proposal
+from kvnode.core.versions.record import DamagedRecord, decode
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.table import (
+    has_header,
+    is_absence,
+    ruling_proposal,
+    type_of,
+    visible,
+)
+from kvnode.core.writes.conditional import Conditional
+from kvnode.core.writes.put import Delete
+from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict, decode_result
+from kvproto.parts import Card, card_key_of, card_of
+
+DELETES_PER_STEP = 64
+"""The number of members or parts that are deleted together. More take further steps."""
+MANIFEST_WAIT_MS = 60_000
+"""How long after the last part of an upload its manifest may still be written."""
+UPLOAD_MS = 3_600_000
+"""How long an upload may take before its parts can be evicted."""
+_UPLOAD_POLL_US = 10_000_000
+
+
+class Remover:
+    """Creates the removals of one keyspace's keys."""
+
+    __slots__ = ("_evictions", "_keyspace", "_recency", "_replica")
+
+    def __init__(
+        self, replica: Replica, keyspace: Keyspace, recency: Recency, evictions: Counter[str]
+    ) -> None:
+        self._replica, self._keyspace = replica, keyspace
+        self._recency, self._evictions = recency, evictions
+
+    def remove(self, candidate: Candidate) -> Steps[None]:
+        """Evict a key, unless it has been used since it was sampled."""
+        key = candidate.key
+        (record,) = yield [LocalRead(key)]
+        if is_absence(record, self._replica.wall_ms):
+            if has_header(record):
+                yield from self._remove_members(key)
+        elif max(written_ms(record), self._recency.read_ms(key)) <= candidate.used_ms:
+            yield from (self._remove_owner if is_part(key) else self._remove_key)(key, record)
+
+    def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
+        if is_protected(record, self._replica.wall_ms):
+            return
+        write = self._delete_of(key, record)
+        (result,) = yield [write]
+        is_conditional = type(write.operation) is Conditional
+        if is_conditional and decode_result(result.number).verdict is not Verdict.WON:
+            raise Postponed
+        self._evictions[self._keyspace.name] += 1
+        if has_header(record):
+            yield from self._remove_members(key)
+        for name in self._cards_in(key, record):
+            # A concurrent write may have stored the same manifest again.
+            (after,) = yield [QuorumRead(key)]
+            if name not in self._cards_in(key, after) and (card := (yield from self._card(name))):
+                yield from self._remove_parts(name, card)
+
+    def _delete_of(self, key: StorageKey, record: Record) -> Write:
+        """Return the delete that removes the versions of `record`."""
+        newest = max(record.versions, key=lambda version: version.timestamp)
+        is_register = len(record.versions) == 1 and is_proposal(newest.extension)
+        if proposal := newest if is_register else ruling_proposal(record):
+            # A plain delete would win against a concurrent conditional write.
+            request = ConditionalRequest(
+                Action.DELETE, Condition.VERSION, version=proposal.timestamp, is_first=True,
+                is_raw=True,
+            )  # fmt: skip
+            return Write(key, Conditional.of(request), NOTHING_SEEN, self._now())
+        if type_of(record).is_convergent:
+            return Write(key, Delete(), record.context, max(self._now(), newest.timestamp + 1))
+        # With the value's own timestamp, the tombstone supersedes just what the value did, and is
+        # older than any later write.
+        return Write(key, Delete(newest.is_explicit), record.context, newest.timestamp)
+
+    def _now(self) -> int:
+        return self._replica.clock.tick(self._replica.wall_ms)
+
+    # ---- typed keys ----------------------------------------------------------------------
+
+    def _remove_members(self, key: StorageKey) -> Steps[None]:
+        """Delete the members of an absent key. The cleanup job would wait for all nodes."""
+        (record,) = yield [LocalRead(key)]
+        if not is_absence(record, self._replica.wall_ms):
+            return
+        if COUNTER.state_of(record.versions).ruling_header():
+            # The key has only expired or been emptied, so its watermark is not final.
+            yield [self._delete_of(key, record)]
+            (record,) = yield [LocalRead(key)]
+        watermark = COUNTER.state_of(record.versions).full_header().cleared
+        (start, end), has_survivors = members_of(key), False
+        while True:
+            (page,) = yield [Scan(0, Family.RECORDS, start, end, DELETES_PER_STEP)]
+            deletes = []
+            for name, data in page.pairs or ():
+                try:
+                    member = decode(name, data)
+                except DamagedRecord:
+                    continue  # The scrub or a read will have the record repaired.
+                if not is_absence(member, 0):
+                    if all(version.timestamp <= watermark for version in visible(member, 0)):
+                        deletes.append(Write(name, Delete(), member.context, watermark))
+                    else:
+                        has_survivors = True
+            if deletes:
+                yield deletes
+            if not page.is_cut and is_end(page.pairs or (), DELETES_PER_STEP):
+                break
+            start = page.pairs[-1][0] + b"\x00"
+        if has_survivors:
+            raise Postponed  # The next add, or the cleanup job, gives the key its type again.
+
+    # ---- large values --------------------------------------------------------------------
+
+    def _remove_owner(self, part: StorageKey, record: Record) -> Steps[None]:
+        """Evict the large value to which a part belongs, or the parts that no value refers to."""
+        name = card_key_of(called(part))
+        if (card := (yield from self._card(name))) is None:
+            raise Postponed(_UPLOAD_POLL_US)
+        key, last_key = self._key(card.key), self._key(card.last_part(name))
+        owner, last = yield [QuorumRead(key), QuorumRead(last_key)]
+        if name in self._cards_in(key, owner):
+            yield from self._remove_key(key, owner)
+            return
+        if last.versions:
+            ends_ms = max(written_ms(last), written_ms(record)) + MANIFEST_WAIT_MS
+        else:
+            ends_ms = written_ms(record) + UPLOAD_MS
+        if self._replica.wall_ms < ends_ms:
+            raise Postponed(_UPLOAD_POLL_US)
+        yield from self._remove_parts(name, card)
+
+    def _remove_parts(self, name: bytes, card: Card) -> Steps[None]:
+        for keys in (card.parts(name), iter([name])):
+            while some := [*islice(keys, DELETES_PER_STEP)]:
+                yield [Write(self._key(key), Delete(), NOTHING_SEEN, self._now()) for key in some]
+
+    def _card(self, name: bytes) -> Steps[Card | None]:
+        (record,) = yield [QuorumRead(self._key(name))]
+        return next(filter(None, (card_of(version.value) for version in record.versions)), None)
+
+    def _cards_in(self, key: StorageKey, record: Record) -> list[bytes]:
+        """Return the keys of the cards of the large values that a record holds."""
+        now_ms = self._replica.wall_ms
+        return [
+            manifest.card(called(key))
+            for version in visible(record, now_ms)
+            if (manifest := manifest_in(version.value))
+            and not version.is_absence(now_ms)
+            and is_plain(key)
+        ]
+
+    def _key(self, key: bytes) -> StorageKey:
+        return encode_key(self._keyspace.name, key, generation=self._keyspace.generation)

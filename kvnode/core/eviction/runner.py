@@ -1,0 +1,183 @@
+"""Runs the evictor's generators, and makes their requests on this node's coordinator and store.
+
+Invariant: every request gets exactly one result, so every task ends.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from kvnode.core.jobs.service import NewId, Tick
+from kvnode.core.keys import StorageKey
+from kvnode.core.messages import (
+    ClientGet,
+    ClientWrite,
+    Failure,
+    Instant,
+    ReplicaRead,
+    Scan,
+    SessionId,
+)
+from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.quorum.usage import OWN_SESSIONS
+from kvnode.core.replica.replica import Replica, UnreadableRecord
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record
+from kvnode.core.writes.operation import Operation
+
+EVICTION_SESSION = SessionId(OWN_SESSIONS + 1)
+RETRY_US = 1_000_000
+_TIMEOUT_US = 5_000_000
+
+
+class LocalRead(NamedTuple):
+    """Requests this node's record. A write in the next step meets that very record."""
+
+    key: StorageKey
+
+
+class QuorumRead(NamedTuple):
+    """Requests a record that includes every acknowledged write."""
+
+    key: StorageKey
+
+
+class Write(NamedTuple):
+    """Requests a write, whose result is a PutResult."""
+
+    key: StorageKey
+    operation: Operation
+    seen: Context
+    timestamp: int
+
+
+class Postponed(Exception):
+    """A task cannot be completed now."""
+
+    def __init__(self, delay_us: int = RETRY_US) -> None:
+        self.delay_us = delay_us
+
+
+_Result = TypeVar("_Result")
+_Request = LocalRead | QuorumRead | Write | Scan
+Steps = Generator[Sequence[_Request], Any, _Result]
+
+
+@dataclass(slots=True)
+class _Task:
+    keyspace: Keyspace
+    steps: Steps[None]
+    on_end: Callable[[int], None]
+    requests: Sequence[_Request] = ()
+    results: list[Any] = field(default_factory=list)
+    """The results of `requests`. None stands for a failure."""
+    outstanding: int = 0
+
+
+class Runner:
+    """The tasks in flight. A task ends as postponed if one of its requests fails."""
+
+    __slots__ = (
+        "_coordinator", "_new_id", "_ready", "_replica", "_wake", "awaited", "window",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        replica: Replica,
+        coordinator: Coordinator,
+        new_id: NewId,
+        wake: Callable[[], None],
+        window: int,
+    ) -> None:
+        self._replica, self._coordinator = replica, coordinator
+        self._new_id, self._wake = new_id, wake
+        self._ready: deque[_Task] = deque()
+        self.awaited: dict[int, tuple[_Task, int]] = {}
+        """For each outstanding request, its task and its index in the task's step."""
+        self.window = window
+        """While this many requests are outstanding, no task takes another step."""
+
+    def start(self, keyspace: Keyspace, steps: Steps[None], on_end: Callable[[int], None]) -> None:
+        """Add a task. `on_end` receives the microseconds by which it was postponed, or 0."""
+        self._ready.append(_Task(keyspace, steps, on_end))
+
+    def keys_for(self, request_id: int) -> list[StorageKey]:
+        """Return the keys whose records must be fetched for the turn of a request's result."""
+        if (found := self.awaited.get(request_id)) is None:
+            return []
+        request = found[0].requests[found[1]]
+        return [request.key] if isinstance(request, LocalRead) else []
+
+    def on_result(self, request_id: int, result: object) -> None:
+        """Store a request's result, which is None if the request has failed."""
+        if (found := self.awaited.pop(request_id, None)) is not None:
+            task, index = found
+            task.results[index] = result
+            task.outstanding -= 1
+            if not task.outstanding:
+                self._ready.appendleft(task)
+
+    def run(self, tick: Tick) -> None:
+        """Take the next step of each task that has its results."""
+        while True:
+            for result in tick.out.clients.pop(EVICTION_SESSION, ()):
+                self.on_result(result.id, None if isinstance(result, Failure) else result)
+            if not self._ready or len(self.awaited) >= self.window:
+                return
+            writes: list[ClientWrite] = []
+            while self._ready and len(self.awaited) < self.window:
+                if self._advance(task := self._ready.popleft()):
+                    self._request(task, writes, tick)
+            self._coordinator.on_writes(EVICTION_SESSION, writes)
+            self._coordinator.end()
+
+    def _advance(self, task: _Task) -> bool:
+        """Give a task its results and take its next requests. Return False if it has ended."""
+        if None in task.results:
+            task.on_end(RETRY_US)
+            return False
+        try:
+            for index, request in enumerate(task.requests):
+                if isinstance(request, LocalRead):
+                    if not self._replica.has_fetched(request.key):
+                        return True  # The task has waited beyond that turn, so it reads again.
+                    task.results[index] = self._replica.peek(request.key)
+            task.requests = task.steps.send(task.results or None)
+        except StopIteration:
+            task.on_end(0)
+        except UnreadableRecord:
+            task.on_end(RETRY_US)
+        except Postponed as exc:
+            task.on_end(exc.delay_us)
+        else:
+            return True
+        return False
+
+    def _request(self, task: _Task, writes: list[ClientWrite], tick: Tick) -> None:
+        keyspace, deadline = task.keyspace, Instant(tick.now + _TIMEOUT_US)
+        task.results, task.outstanding = [None] * len(task.requests), len(task.requests)
+        for index, request in enumerate(task.requests):
+            number = self._new_id()
+            self.awaited[number] = task, index
+            match request:
+                case LocalRead(key):
+                    read = ReplicaRead(number, key, deadline, b"", metadata_only=True)
+                    tick.out.send(self._replica.number, read)
+                case Write(key, operation, seen, timestamp):
+                    write_id = self._replica.actor.to_bytes(8) + number.to_bytes(8)
+                    header = (number, key, keyspace, keyspace.w, deadline, seen)
+                    writes.append(ClientWrite(*header, write_id, timestamp, operation))
+                case QuorumRead(key):
+                    r = max(keyspace.r, keyspace.n - keyspace.w + 1)
+                    get = ClientGet(number, key, keyspace, r, deadline, NOTHING_SEEN, b"", False)
+                    self._coordinator.read_record(get, partial(self._on_record, number))
+                case Scan():
+                    tick.out.scans.append(request._replace(id=number))
+
+    def _on_record(self, request_id: int, record: Record | None, is_complete: bool) -> None:
+        self.on_result(request_id, record if is_complete else None)
+        self._wake()

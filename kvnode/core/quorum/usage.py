@@ -1,0 +1,45 @@
+"""Counts the hits and misses of keyspaces with a size limit, and collects the keys that were read.
+
+The node that answers a read notes it here, whether or not it is a replica of the key. The evictor
+reports the keys to their replicas (kvnode.core.eviction.recency).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from kvnode.core.keys import StorageKey, is_member, is_part
+from kvnode.core.messages import ClientGet
+from kvnode.core.ring.topology import Evict, Keyspace
+
+OWN_SESSIONS = 1 << 62
+"""Sessions from this number on, and session 0, belong to the node itself and not to a client."""
+_UNREPORTED_MAX = 16_384
+"""The most keys that wait to be reported. Reads of further keys do not count as use."""
+
+
+class Usage:
+    """The reads that this node has answered."""
+
+    __slots__ = ("hits", "misses", "unreported")
+
+    def __init__(self) -> None:
+        self.hits: Counter[str] = Counter()
+        self.misses: Counter[str] = Counter()
+        self.unreported: dict[StorageKey, int] = {}
+        """The keys that were used since the last report, each with its replication factor."""
+
+    def on_read(self, session: int, get: ClientGet, *, is_hit: bool) -> None:
+        """Note a read's result. A typed key or a large value is one hit, whatever it holds."""
+        if not 0 < session < OWN_SESSIONS or is_member(get.key):
+            return
+        if not is_part(get.key):
+            (self.hits if is_hit else self.misses)[get.keyspace.name] += 1
+        if is_hit:
+            self.on_use(session, get.key, get.keyspace)
+
+    def on_use(self, session: int, key: StorageKey, keyspace: Keyspace) -> None:
+        """Note a use of a key that may leave the timestamp of its value unchanged."""
+        has_capacity = len(self.unreported) < _UNREPORTED_MAX
+        if keyspace.evict is Evict.LRU and session < OWN_SESSIONS and has_capacity:
+            self.unreported[key] = keyspace.copies

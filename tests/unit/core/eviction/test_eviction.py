@@ -1,0 +1,287 @@
+"""The rules of eviction, on the in-memory cluster."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvclient._calls.lock_state import LockState
+from kvnode.core.background_messages import KeysUsed
+from kvnode.core.eviction import sampling
+from kvnode.core.eviction.removal import DELETES_PER_STEP, MANIFEST_WAIT_MS, UPLOAD_MS
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.keys import encode_key
+from kvnode.core.messages import Instant, PutResult, ReplicaRead, ReplicaWrite
+from kvnode.core.recount import Recount
+from kvnode.core.ring.topology import Evict
+from kvnode.core.versions.hlc import timestamp
+from kvnode.core.versions.types.counter import COUNTER, CounterState
+from kvnode.core.versions.types.header import Header
+from kvnode.core.versions.types.table import is_absence
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.join import Join
+from kvnode.core.writes.put import Put
+from kvproto.conditional import Action, Condition
+from kvproto.counter_writers import first_writer_id
+from kvproto.parts import Card, Manifest
+from kvproto.reserved import LEASE_KEY_MARK
+from kvproto.typed_keys import MEMBER_MARK, KeyType
+from tests.support.core.cluster import nothing
+from tests.support.core.conditional import call, conditional_cluster
+from tests.unit.core.builders import DEFAULT
+
+slow = pytest.mark.slow
+VALUE = b"v" * 96
+"""With its key, it takes 100 bytes."""
+HOLDER = b"host:4711:" + b"0f" * 16
+
+
+def key(name, entry=b""):
+    return encode_key(DEFAULT.name, b"%04d" % name if isinstance(name, int) else name, entry)
+
+
+KEY = key(b"k")
+
+
+def cache(max_bytes=1 << 20, members=3, jobs=(JobName.EVICTION, Recount.job), **settings):
+    keyspace = replace(DEFAULT, max_bytes=max_bytes, **{"evict": Evict.LRU, **settings})
+    cluster = conditional_cluster(members, jobs=jobs, keyspaces=[keyspace])
+    cluster.advance(3)
+    return cluster
+
+
+def lower_limit(cluster, max_bytes=1):
+    old = cluster.topology
+    keyspaces = (replace(old.keyspaces[0], max_bytes=max_bytes),)
+    cluster.install(replace(old, epoch=old.epoch + 1, keyspaces=keyspaces))
+    cluster.advance(0.1)
+
+
+def fill(cluster, numbers):
+    for number in numbers:
+        assert isinstance(cluster.put(key(number), VALUE), PutResult)
+        cluster.advance(0.003)
+    cluster.advance(0.1)
+
+
+def has(cluster, name):
+    """Return whether any running node has a value, without using the key."""
+    return any(not is_absence(cluster[n].record(name), cluster.wall_ms) for n in cluster.running)
+
+
+def sizes(cluster):
+    return [cluster[n].replica.live_bytes.total(DEFAULT.stored) for n in cluster.running]
+
+
+def figures(cluster, name):
+    return [getattr(cluster[n].node.evictor.figures(DEFAULT), name) for n in cluster.running]
+
+
+def test_the_least_recently_used_keys_are_evicted():
+    cluster = cache(3_000)
+    fill(cluster, range(20))
+    for start in range(20, 60, 10):
+        assert cluster.get(key(0)).value == VALUE
+        fill(cluster, range(start, start + 10))
+    assert all(2_800 <= size <= 3_000 for size in sizes(cluster))
+    assert all(has(cluster, key(number)) for number in (0, *range(50, 60)))
+    assert all(cluster.get(key(number)).value is None for number in range(1, 11))
+    evicted = 60 - sizes(cluster)[0] // 100
+    counts = [sum(figures(cluster, name)) for name in ("hits", "misses", "evictions")]
+    assert counts == [4, 10, evicted]
+    assert figures(cluster, "tombstones") == [evicted] * 3
+
+
+@slow
+@pytest.mark.parametrize("path", ["direct", "no replica", "conditional"])
+def test_a_read_counts_as_use_whichever_node_answers_it(path):
+    cluster = cache(4_000, members=5)
+    cluster.put(KEY, VALUE)
+    cluster.put(key(b"unread"), VALUE)
+    replicas = cluster.replicas(KEY)
+    for start in range(0, 160, 10):
+        if path == "direct":
+            assert cluster.get(KEY, to=replicas[2], epoch=cluster.topology.epoch).digest
+        elif path == "no replica":
+            cluster.get(KEY, to=min({*cluster.running} - {*replicas}))
+        else:
+            call(cluster, Action.READ, key=KEY)
+        fill(cluster, range(start, start + 10))
+    assert has(cluster, KEY)
+    assert not has(cluster, key(b"unread"))
+    assert 3_200 <= max(sizes(cluster)) <= 4_800
+
+
+@slow
+def test_a_keyspace_without_eviction_counts_hits_but_loses_no_key():
+    cluster = cache(evict=Evict.NONE)
+    cluster.put(KEY, VALUE)
+    cluster.get(KEY)
+    lower_limit(cluster)
+    assert has(cluster, KEY)
+    assert sum(figures(cluster, "hits")) == 1
+    assert not cluster.messages(KeysUsed)
+
+
+@slow
+@pytest.mark.threshold("kvnode.core.eviction.sampling.SAMPLE_KEYS", lowered=True)
+def test_samples_that_cover_few_keys_still_evict_old_ones(monkeypatch):
+    monkeypatch.setattr(sampling, "SAMPLE_KEYS", 20)
+    monkeypatch.setattr(sampling, "_SCAN_RECORDS", 4)
+    cluster = cache()
+    fill(cluster, range(300))
+    lower_limit(cluster, 15_000)
+    cluster.advance(1)
+    assert 14_000 <= sizes(cluster)[0] <= 15_000
+    assert all(has(cluster, key(number)) for number in range(250, 300))
+    assert not any(has(cluster, key(number)) for number in range(50))
+
+
+@slow
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_a_write_that_the_evicting_replica_has_not_seen_survives(is_explicit):
+    cluster = cache()
+    first, second, _ = cluster.replicas(KEY)
+    cluster.put(KEY, b"old")
+    cluster.drops = lambda _, receiver, message: (
+        receiver == first and isinstance(message, ReplicaWrite)
+    )
+    put, seen = Put(b"new", is_explicit=is_explicit), cluster[first].record(KEY).context
+    cluster.run(cluster.write_request(put, KEY, seen=seen), to=second)
+    cluster.drops = nothing
+    cluster.hold(lambda _, receiver, message: isinstance(message, ReplicaWrite))
+    lower_limit(cluster)
+    assert is_absence(cluster[first].record(KEY), cluster.wall_ms)
+    lower_limit(cluster, 1_000)
+    cluster.release()
+    assert sum(figures(cluster, "evictions")) == 1
+    assert cluster.get(KEY, to=second).value == b"new"
+
+
+@slow
+def test_a_key_that_is_written_after_it_was_chosen_is_not_evicted():
+    cluster = cache()
+    cluster.put(KEY, b"old")
+    cluster.hold(lambda _, receiver, message: isinstance(message, ReplicaRead))
+    lower_limit(cluster)
+    assert cluster.held
+    cluster.put(KEY, b"new")
+    lower_limit(cluster, 1_000)
+    cluster.release()
+    assert cluster.get(KEY).value == b"new"
+
+
+@slow
+def test_eviction_goes_on_while_a_node_is_down_and_its_old_values_do_not_return():
+    cluster = cache(2_000, jobs=set(JobName) - {JobName.REBALANCING})
+    cluster.put(KEY, b"replaced")
+    cluster.stop(away := cluster.replicas(KEY)[0])
+    cluster.put(KEY, b"evicted")
+    fill(cluster, range(60))
+    cluster.advance(150)
+    assert max(sizes(cluster)) <= 2_000
+    assert min(figures(cluster, "tombstones")) >= 41
+    cluster.restart(away)
+    assert cluster.get(KEY, to=away).value is None
+    cluster.advance(300)
+    assert not has(cluster, KEY)
+    assert all(1_600 <= size <= 2_000 for size in sizes(cluster))
+    assert figures(cluster, "tombstones") == [0] * 3
+
+
+@slow
+def test_eviction_resumes_when_a_write_quorum_is_reachable_again():
+    cluster = cache()
+    fill(cluster, range(10))
+    cluster.stop(2, 3)
+    lower_limit(cluster)
+    assert sizes(cluster) == [1_000]
+    cluster.restart(2)
+    cluster.advance(3)
+    assert sizes(cluster) == [0, 0]
+
+
+@slow
+def test_counters_entries_and_conditionally_written_values_are_evicted():
+    cluster = cache()
+    write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
+    cluster.run(cluster.write_request(Increment(b"5"), key(b"counter"), write_id=write_id))
+    cluster.put(key(b"room", b"entry"), VALUE)
+    call(cluster, Action.PUT, Condition.ABSENT, b"token", ttl_ms=60_000, key=key(b"nx"))
+    call(cluster, Action.PUT, Condition.ABSENT, b"1", key=key(b"nx number"))
+    cluster.put(key(b"written back"), b"1")
+    call(cluster, Action.READ, key=key(b"written back"))
+    cluster.advance(1)
+    lower_limit(cluster)
+    assert sizes(cluster) == [0] * 3
+    assert sum(figures(cluster, "evictions")) == 5
+
+
+@slow
+def test_held_locks_and_sequences_are_never_evicted():
+    cluster = cache(1)
+    locks = {
+        key(b"held"): LockState(0, HOLDER, (b"w",)).encode(),
+        key(b"reserved"): LockState(0, b"", (b"w",)).encode(),
+        key(b"of release 0.3"): HOLDER,
+        key(b"room", b"entry"): LockState(0, HOLDER).encode(),
+        key(LEASE_KEY_MARK + bytes(24)): b"",
+    }
+    for name, value in locks.items():
+        call(cluster, Action.PUT, Condition.ABSENT, value, ttl_ms=60_000, key=name)
+    for expected in (b"1", b"2", b"3"):
+        assert call(cluster, Action.ADD, amount=1, key=KEY).value == expected
+        fill(cluster, range(5))
+        cluster.advance(5)
+    assert all(has(cluster, name) for name in locks)
+    assert sum(figures(cluster, "evictions")) == 15
+
+
+@slow
+@pytest.mark.threshold(
+    "kvnode.core.eviction.removal.DELETES_PER_STEP", "kvnode.core.eviction.sampling._SCAN_RECORDS"
+)
+def test_a_typed_key_goes_whole_and_alone_while_a_node_is_down():
+    cluster = cache()
+    header = Header().create(KeyType.HASH, timestamp(cluster.wall_ms), cluster.wall_ms)
+    cluster.run(cluster.write_request(Join.of(COUNTER, CounterState(header=header)), KEY))
+    for number in range(max(DELETES_PER_STEP, sampling._SCAN_RECORDS) + 9):
+        cluster.put(key(b"k", MEMBER_MARK + b"h%d" % number), VALUE)
+    cluster.advance(1)
+    fill(cluster, range(10))
+    cluster.stop(cluster.replicas(KEY)[0])
+    lower_limit(cluster, 10_000)
+    assert not has(cluster, KEY)
+    assert sizes(cluster) == [1_000] * 2
+    assert sum(figures(cluster, "evictions")) == 1
+
+
+def upload(cluster, parts=8):
+    """Store the card and some of the eight parts of a large value, and return its manifest."""
+    manifest = Manifest(size=8_000, part_bytes=1_000, name=bytes(32))
+    cluster.put(key(manifest.card(b"k")), Card(count=8, key=b"k").encoded())
+    for index in range(parts):
+        cluster.put(key(manifest.part(b"k", index)), bytes(1_000))
+    return manifest.encoded()
+
+
+@slow
+def test_a_large_value_goes_with_all_its_parts():
+    cluster = cache(members=5)
+    cluster.put(KEY, upload(cluster))
+    lower_limit(cluster, 4_000)
+    assert sizes(cluster) == [0] * 5
+
+
+@slow
+@pytest.mark.parametrize(("parts", "wait_ms"), [(8, MANIFEST_WAIT_MS), (7, UPLOAD_MS)])
+def test_parts_without_a_manifest_go_only_once_their_upload_must_have_ended(parts, wait_ms):
+    cluster = cache(2_000)
+    upload(cluster, parts)
+    before = sizes(cluster)
+    cluster.now = Instant(cluster.now + 1_000 * (wait_ms - 15_000))
+    cluster.advance(12)
+    assert sizes(cluster) == before
+    cluster.advance(15)
+    assert sizes(cluster) == [0] * 3
