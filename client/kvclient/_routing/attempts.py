@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from heapq import heappop, heappush
 from random import Random
 
@@ -404,4 +405,12 @@ def _note(operation: Operation, connection: NodeConnection, refusal: Refusal, no
         operation.may_have_applied = True
     else:
         operation.tries -= 1
+    earlier = operation.failure
+    if (
+        earlier
+        and refusal.code is Code.TIMEOUT
+        and earlier.code in (Code.UNAVAILABLE, Code.TIMEOUT)
+    ):
+        # The deadline cuts the last retry short, which must not hide why retries were needed.
+        refusal = replace(refusal, message=earlier.message)
     operation.failure = refusal

@@ -266,3 +266,13 @@ def test_invalid_seed_is_named_in_the_error(seeds: str, message: str) -> None:
 def test_seed_of_the_wrong_type_raises_type_error() -> None:
     with pytest.raises(TypeError, match="must be a str of the form host:port, got int"):
         parse_seeds(("127.0.0.1", 7001))  # type: ignore[arg-type]
+
+
+def test_a_retry_that_times_out_does_not_hide_why_the_first_attempt_failed() -> None:
+    bench = Bench()
+    operation = bench.get()
+    for refusal in Refusal(Code.UNAVAILABLE, "too few replicas"), Refusal(Code.TIMEOUT, "late"):
+        refuse(bench, operation, refusal)
+        bench.advance(0.1, received=tuple(bench.connections))
+    bench.advance(60, received=tuple(bench.connections))
+    assert str(operation.error).startswith("too few replicas")
