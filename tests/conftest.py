@@ -27,6 +27,7 @@ settings.register_profile(
     "default",
     database=None,
     deadline=None,  # Shared CI machines stall. pytest-timeout catches real hangs.
+    max_examples=50,  # The soak uses the profile "thorough".
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],
 )

@@ -224,7 +224,7 @@ def query(deployment, tmp_path_factory):
     for name in ("ca.crt", "prometheus.crt", "prometheus.key"):
         shutil.copy(deployment.home / "certs" / name, directory)
     shutil.copy(DOCS / "deploy/alerts.yml", directory)
-    (directory / "prometheus.yml").write_text("global: {scrape_interval: 2s}\n" + settings)
+    (directory / "prometheus.yml").write_text("global: {scrape_interval: 10s}\n" + settings)
     command = [
         "prometheus",
         f"--config.file={directory}/prometheus.yml",
