@@ -122,6 +122,7 @@ def test_no_peer_request_stays_unanswered_after_an_outage_is_repaired(kit: Clust
     until(lambda: total(kit, "requests_unanswered") == 0, what="answering everything")
 
 
+@pytest.mark.slow
 def test_wiped_node_is_unproven_until_it_has_caught_up(kit: Cluster) -> None:
     items = {f"k{number}": b"v%d" % number for number in range(500)}
     with kit.client() as db:

@@ -87,6 +87,7 @@ async def killing(nodes: Nodes) -> Run:
 
 
 @pytest.mark.parametrize("victim", ["n1", "n3"])
+@pytest.mark.slow
 def test_sequential_reads_after_a_node_is_killed_succeed_without_delay(
     survivors: Nodes, victim: str
 ) -> None:

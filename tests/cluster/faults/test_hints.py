@@ -106,6 +106,7 @@ def test_hints_for_a_dead_replica_are_stored_reported_and_delivered(cluster: Clu
         assert missing_on(nodes.store(name), held) == []
 
 
+@pytest.mark.slow
 def test_strict_keyspace_rejects_writes_that_a_sloppy_quorum_accepts(cluster: Cluster) -> None:
     nodes = cluster(5, settings=_STRICT)
     with nodes.client() as db:

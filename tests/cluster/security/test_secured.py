@@ -64,6 +64,7 @@ def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None
     return answers
 
 
+@pytest.mark.slow
 def test_without_a_certificate_only_public_grpc_methods_respond(secured):
     ca = (certs(secured) / "ca.crt").read_bytes()
     for path, answer in methods_called(secured, grpc.ssl_channel_credentials(ca)).items():

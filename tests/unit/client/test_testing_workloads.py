@@ -29,6 +29,8 @@ from kvclient.testing.workloads import (
     values_of,
 )
 
+pytestmark = pytest.mark.slow
+
 FAILURES = (errors.Unavailable("no"), errors.Uncertain("late"), errors.Timeout("late"))
 
 

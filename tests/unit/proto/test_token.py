@@ -46,6 +46,7 @@ def test_the_vectors_cover_the_edges_of_a_key() -> None:
 
 
 @given(st.text(max_size=20), st.binary(max_size=100))
+@pytest.mark.slow
 def test_a_token_is_murmur3_over_the_length_prefixed_keyspace_and_the_key(
     keyspace: str, part: bytes
 ) -> None:

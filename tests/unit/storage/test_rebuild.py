@@ -34,6 +34,8 @@ from kvnode.storage.rocks import BLOB_BYTES, Tuning
 from tests.support.scale import scaled
 from tests.support.stores import flip_bit, harm, newest, opened, put, records, small_disk
 
+pytestmark = pytest.mark.slow
+
 TUNING = Tuning()
 COUNT = 2_000
 _PLACES = scaled(40, soak=1_000)
@@ -236,7 +238,6 @@ def test_copy_to_another_disk_can_be_rebuilt_as_the_error_advises(path: Path) ->
     assert held(other / path.name) == pairs
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", range(6))
 def test_a_crash_at_any_step_leaves_the_old_store_or_the_finished_new_one(
     path: Path, monkeypatch: pytest.MonkeyPatch, step: int
@@ -352,7 +353,6 @@ def spoil(folder: Path, chance: random.Random) -> str:
     return f"{file.name} flipped at {at}"
 
 
-@pytest.mark.slow
 def test_random_damage_never_causes_wrong_data_or_an_unreported_loss(
     tmp_path: Path, rng: random.Random
 ) -> None:

@@ -22,6 +22,8 @@ from tests.unit.cli.exports.reading import read, read_with_notes
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.grpc_streams import talking
 
+pytestmark = pytest.mark.slow
+
 
 class Keyspace:
     """The calls of an async client's keyspace that an import of typed keys makes."""

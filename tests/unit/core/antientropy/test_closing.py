@@ -33,6 +33,8 @@ from tests.support.core.conditional import (
 )
 from tests.unit.core.builders import KEY, SECOND_US, topology
 
+pytestmark = pytest.mark.slow
+
 READ, PUT, DELETE, ADD = Action
 SWEEP_S, REAPING_S = 10, 100
 P = Partition(0)

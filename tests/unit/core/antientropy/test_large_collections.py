@@ -29,6 +29,8 @@ from tests.support.core.exchanges import (
 )
 from tests.support.core.host import Host
 
+pytestmark = pytest.mark.slow
+
 ROOM = encode_key("default", b"room")
 ENTRIES = [encode_key("default", b"room", b"%05d" % number) for number in range(6_000)]
 
@@ -75,7 +77,6 @@ def test_one_difference_in_a_large_collection_lists_few_keys() -> None:
     assert len(reported) < 1_500
 
 
-@pytest.mark.slow
 def test_missing_collection_entries_are_found_at_any_position() -> None:
     cluster, one, two = pair()
     for at, key in enumerate(ENTRIES):
@@ -103,7 +104,6 @@ def test_peer_without_chunk_digests_is_compared_by_listing_all_keys(
     assert_equal(one, two)
 
 
-@pytest.mark.slow
 def test_a_collection_is_repaired_even_if_its_digests_never_become_available() -> None:
     cluster, one, two = pair(jobs=[JobName.ANTI_ENTROPY])
     behind = [encode_key("default", b"%d" % number) for number in range(200)]
@@ -115,7 +115,6 @@ def test_a_collection_is_repaired_even_if_its_digests_never_become_available() -
     assert one.background.schedule.progress.narrowed == 0
 
 
-@pytest.mark.slow
 def test_interrupted_streaming_of_a_collection_resumes_as_streaming() -> None:
     cluster, one, two = pair()
     fill(ENTRIES[: 5 * SLICE], one, two)

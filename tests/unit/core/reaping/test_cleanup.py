@@ -18,6 +18,8 @@ from tests.sim.world.cluster import Cluster
 from tests.sim.world.keys import storage_key
 from tests.support.core.simulated_counter import KEY, count
 
+pytestmark = pytest.mark.slow
+
 STORED = storage_key("default", KEY)
 LIMITS = replace(Limits(), max_skew_ms=500, cleanup_grace_ms=1_000, exchange_interval_ms=1_000)
 ENOUGH_US = 40_000_000
@@ -76,7 +78,6 @@ def test_nothing_is_cleaned_up_while_a_member_runs_an_older_release() -> None:
     assert world.run(ENOUGH_US, until=lambda: is_purged(world))
 
 
-@pytest.mark.slow
 def test_cleanup_waits_for_a_member_that_is_no_replica() -> None:
     world, _ = deleted(nodes=4)
     world.isolate(next(node for node in world.hosts if node not in world.owners(STORED)))

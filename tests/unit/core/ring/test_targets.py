@@ -23,6 +23,8 @@ from kvnode.core.ring.targets import with_targets
 from kvnode.core.ring.topology import Keyspace, TargetReplicas, Topology, Transfer, TransferStage
 from tests.support.core.topologies import born, copies, moved, seen, settled
 
+pytestmark = pytest.mark.slow
+
 
 def add(number: int) -> AddNode:
     return AddNode(f"n{number}", f"a:{number}")

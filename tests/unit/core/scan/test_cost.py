@@ -13,6 +13,8 @@ from kvnode.core.scan_messages import ScanDetail, SliceRequest, SliceResponse
 from tests.support.core.scans import scan_all, scan_cluster, scan_page, store
 from tests.unit.core.builders import DEFAULT, record, tombstone, version
 
+pytestmark = pytest.mark.slow
+
 both_directions = pytest.mark.parametrize("is_reverse", [False, True])
 
 
@@ -52,7 +54,6 @@ def slices(cluster):
     return len({request.id for request in cluster.messages(SliceRequest)})
 
 
-@pytest.mark.slow
 @both_directions
 def test_a_limit_behind_4000_dead_entries_takes_few_slices(is_reverse):
     states = [live] * 199 + [deleted, expired] * 2_000 + [live] * 200
@@ -87,7 +88,6 @@ def test_entries_beyond_the_limit_get_no_quorum_read():
     assert len(cluster.sent) < 12 * PAGE_READS
 
 
-@pytest.mark.slow
 @both_directions
 def test_deletes_that_one_replica_missed_take_few_slices(is_reverse):
     cluster, span, keys = queue([deleted] * 300 + [live] * 5, is_reverse=is_reverse)
