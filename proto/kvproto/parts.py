@@ -29,7 +29,6 @@ kvclient._calls.large_values reads and writes this format.
 from __future__ import annotations
 
 import hashlib
-import secrets
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -52,7 +51,7 @@ _MANIFEST = struct.Struct(">BQII32s")
 MANIFEST_BYTES = len(MANIFEST_MARK) + _MANIFEST.size
 _FORMAT = 1
 _INDEX = struct.Struct(">I")
-_SUM_BYTES = 16
+SUM_BYTES = 16
 _CARD = MARK + b"card\0"
 _CARD_INDEX = 0xFFFFFFFF
 CARD_KEY_END = _INDEX.pack(_CARD_INDEX)
@@ -127,7 +126,7 @@ class Manifest:
 
     def is_of(self, digest: Digest) -> bool:
         """Return whether `digest` matches the checksum of the stored value."""
-        return self.name[:_SUM_BYTES] == digest.digest()[:_SUM_BYTES]
+        return self.name[:SUM_BYTES] == digest.digest()[:SUM_BYTES]
 
     def encoded(self) -> bytes:
         """Return the bytes to store under the value's key."""
@@ -199,12 +198,6 @@ def digest(data: bytes = b"") -> Digest:
     checksum.
     """
     return hashlib.blake2b(data, digest_size=32)
-
-
-def manifest_of(size: int, digest: Digest, part_bytes: int = PART_BYTES) -> Manifest:
-    """Return a new manifest, with a unique name, for a value that is about to be stored."""
-    name = digest.digest()[:_SUM_BYTES] + secrets.token_bytes(_SUM_BYTES)
-    return Manifest(size=size, part_bytes=part_bytes, name=name)
 
 
 def whole(data: bytes) -> bytes:

@@ -30,7 +30,8 @@ from kvnode.cli.data.walk import Changed, File, Found, Reader, walk
 from kvnode.cli.errors import FAILED
 from kvnode.cli.progress import Progress, progress
 from kvnode.core.settings import Limits
-from kvproto.parts import PART_BYTES, BadManifest, Card, Manifest, digest, manifest_of, split, whole
+from kvproto.parts import PART_BYTES, BadManifest, Card, Manifest, digest, split, whole
+from kvproto.uploads import manifest_of
 
 SHOWN_MAX = 20
 GIVE_UP_AFTER = 100

@@ -32,11 +32,11 @@ from kvproto.parts import (
     Card,
     Manifest,
     digest,
-    manifest_of,
     split,
     whole,
 )
 from kvproto.typed_keys import type_in
+from kvproto.uploads import manifest_of
 
 _WINDOW = 8
 """The number of parts that a command reads or writes at a time."""

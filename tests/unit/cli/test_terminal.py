@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvclient.results import Sibling
 from kvnode.cli import terminal
-from kvproto import parts
+from kvproto import parts, uploads
 from tests.unit.cli.builders import OnTerminal
 
 
@@ -48,7 +48,7 @@ def test_a_value_is_escaped_on_a_terminal(on_terminal: OnTerminal) -> None:
 
 
 def test_brief_shows_the_size_of_a_large_value_instead_of_its_manifest() -> None:
-    manifest = parts.manifest_of(3_000_000, parts.digest())
+    manifest = uploads.manifest_of(3_000_000, parts.digest())
     assert terminal.brief(manifest.encoded()) == "(3.0 MB, in parts)"
     assert terminal.brief(parts.whole(parts.MARK)) == terminal.brief(parts.MARK) == "\\x00kvnode."
     assert terminal.brief("é".encode() * 99) == "é" * 60

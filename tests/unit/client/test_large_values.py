@@ -11,7 +11,7 @@ import kvclient
 from kvclient import Bounds
 from kvclient._calls import large_values
 from kvproto import kv_pb2 as pb
-from kvproto import parts
+from kvproto import parts, uploads
 from kvproto.parts import MARK, Manifest
 from tests.support.fakes.cluster import FakeCluster, Row
 
@@ -20,7 +20,7 @@ PART = 50
 
 
 def manifest_of(value: bytes, size: int = PART) -> Manifest:
-    made = parts.manifest_of(len(value), parts.digest(value))
+    made = uploads.manifest_of(len(value), parts.digest(value))
     return Manifest(size=made.size, part_bytes=size, name=made.name)
 
 
@@ -219,7 +219,7 @@ class _Topology:
 def test_a_manifest_whose_parts_are_all_gone_is_never_returned_as_the_value(
     db, cluster, size, part_bytes
 ) -> None:
-    db.put("big", parts.manifest_of(size, parts.digest(b"gone"), part_bytes).encoded())
+    db.put("big", uploads.manifest_of(size, parts.digest(b"gone"), part_bytes).encoded())
     for read in (db.get, db.get_record, lambda key: list(db.get_pieces(key))):
         with pytest.raises(kvclient.CorruptData, match="chunk at byte 0 is missing"):
             read("big")

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvnode.core.constants import KEY_BYTES_MAX
-from kvproto import parts
+from kvproto import parts, uploads
 from kvproto.parts import BadManifest, Manifest
 
 MANIFESTS = st.builds(
@@ -67,7 +67,7 @@ def test_no_part_has_the_key_of_a_card() -> None:
 
 
 def test_manifest_matches_only_its_value_and_is_unique() -> None:
-    one, other = (parts.manifest_of(3, parts.digest(b"abc")) for _ in range(2))
+    one, other = (uploads.manifest_of(3, parts.digest(b"abc")) for _ in range(2))
     assert one.is_of(parts.digest(b"abc"))
     assert not one.is_of(parts.digest(b"abd"))
     assert set(one.keys(b"k")).isdisjoint(other.keys(b"k"))

@@ -16,7 +16,7 @@ from kvnode.cli.backup.segments import keys_of
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
-from kvproto import parts
+from kvproto import parts, uploads
 
 CARTS = kvclient.KeyspaceSettings(name="carts", n=3, r=2, w=2)
 
@@ -116,7 +116,7 @@ def test_other_keyspaces_are_suggested_only_if_their_quorum_differs(folder, quor
 
 
 def test_parts_that_were_written_behind_the_scan_are_fetched(folder, capsys):
-    manifest = parts.manifest_of(3 * parts.PART_BYTES, parts.digest())
+    manifest = uploads.manifest_of(3 * parts.PART_BYTES, parts.digest())
     seen, missed, outdated = manifest.keys(b"film")
     scan = [record(seen, b"1"), record(outdated, b"3", 5), record(b"film", manifest.encoded())]
 

@@ -20,7 +20,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions import saved
 from kvnode.core.versions.saved import SavedVersion
-from kvproto import parts
+from kvproto import parts, uploads
 from kvproto.expiry import NEVER
 from kvproto.status import Code, Status, StreamEnded
 from tests.unit.cli.backup.builders import space
@@ -155,7 +155,7 @@ def test_siblings_with_the_same_timestamp_are_told_apart_by_their_values(folder)
 
 
 def test_changes_that_nodes_make_to_large_values_do_not_prevent_resuming(folder):
-    manifest = parts.manifest_of(2 * parts.PART_BYTES, parts.digest())
+    manifest = uploads.manifest_of(2 * parts.PART_BYTES, parts.digest())
     part, card = next(manifest.keys(b"film")), manifest.card(b"film")
     keyspace = saved_space(folder, [[record(0, expires_ms=1 << 50)._replace(key=part)]])
     present = [record(0, timestamp=8)._replace(key=key) for key in (part, card)]

@@ -14,7 +14,7 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
 from kvnode.runtime.clients.orphaned_parts import KEEP_MS, OrphanCollector
 from kvnode.storage.port import Position
-from kvproto import parts
+from kvproto import parts, uploads
 from kvproto.parts import Card, Manifest, card_of
 from tests.unit.core.builders import cart, generations_of_carts, topology
 from tests.unit.runtime.builders import Site, node
@@ -62,7 +62,7 @@ class Memory:
 
     def load(self, key: bytes, value: bytes, *, has_card: bool = True) -> Manifest:
         """Store a value in parts of three bytes."""
-        made = parts.manifest_of(len(value), parts.digest(value))
+        made = uploads.manifest_of(len(value), parts.digest(value))
         manifest = Manifest(size=made.size, part_bytes=3, name=made.name)
         for index, name in enumerate(manifest.keys(key)):
             self.values[name] = (value[3 * index : 3 * index + 3],)

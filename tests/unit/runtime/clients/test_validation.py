@@ -26,7 +26,7 @@ from kvnode.runtime.clients.request_codec import (
 )
 from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.validation import InvalidOperation, name_node
-from kvproto import kv_pb2, parts, peer_pb2
+from kvproto import kv_pb2, parts, peer_pb2, uploads
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     KEY,
@@ -365,7 +365,7 @@ def test_a_forwarded_write_without_expiry_gets_no_default_ttl() -> None:
 
 @pytest.mark.parametrize("expires_ms", [0, 9])
 def test_parts_and_cards_never_expire_whichever_client_writes_them(expires_ms) -> None:
-    manifest = parts.manifest_of(700_000, parts.digest())
+    manifest = uploads.manifest_of(700_000, parts.digest())
     keys = [b"k", manifest.card(b"k"), *manifest.keys(b"k")]
     columns = puts(4, key=keys, expires_ms=[expires_ms] * 4)
     found, _ = decode_puts(validator(WIDE), columns, ["mortal"])

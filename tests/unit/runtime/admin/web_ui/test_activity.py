@@ -10,8 +10,9 @@ from kvnode.runtime.admin.web_ui.timeline import chart
 from kvnode.runtime.clients.hot_keys import STRIDE, HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvproto import kv_pb2
-from kvproto.parts import digest, manifest_of
+from kvproto.parts import digest
 from kvproto.typed_keys import MEMBER_MARK
+from kvproto.uploads import manifest_of
 from tests.unit.core.builders import get
 
 
