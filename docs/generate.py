@@ -431,9 +431,11 @@ def limits_page() -> Blocks:
 
 
 def scrape() -> str:
-    """Return the /metrics of a new node. It uses TLS, because that adds metrics."""
+    """Return the /metrics of a new node. It has TLS and a size limit, which add metrics."""
     command = (sys.executable, "-m", "kvnode.cli.main")
     with kvclient.testing.Cluster(1, links=False, command=command, is_secured=True) as cluster:
+        with cluster.client(timeout=60) as db:
+            db.alter_keyspace("default", max_bytes="1MB")
         certs = cluster.directory / "certs"
         context = ssl.create_default_context(cafile=certs / "ca.crt")
         context.load_cert_chain(certs / "admin.crt", certs / "admin.key")
@@ -468,7 +470,7 @@ REDIS_ERRORS = (
     ("TRYAGAIN", "The node is overloaded, or the command timed out before it wrote.", "No"),
     ("NOTAPPLIED", "Either of these, if the rest of a pipeline or transaction may write.", "No"),
     ("UNCERTAIN", "A write was started and could not be confirmed.", "Possibly, or in part"),
-    ("OOM", "A disk is full.", "No"),
+    ("OOM", "A disk or the keyspace is full.", "No"),
     ("NOAUTH", "The connection has not authenticated.", "No"),
     ("NOPERM", "The user lacks a right.", "No"),
 )
@@ -482,7 +484,7 @@ def general_redis_differences() -> dict[str, str]:
         "[typed keys](../redis/data-types.md), so every client sees the same data. "
         "The entries of collections are not visible.",
         "Durability": "A write is answered once w replicas have stored it, with the keyspace's "
-        "[durability](../guarantees.md#durability). No key is ever evicted.",
+        "[durability](../guarantees.md#durability). [Eviction](../use/caching.md) is optional.",
         "Consistency": "Commands use the keyspace's r and w, and have kvnode's "
         "[guarantees](../guarantees.md). A connection is not a session: it reads its own writes "
         "because r + w > n, which is the default.",

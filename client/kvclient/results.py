@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import Generic, NamedTuple, TypeVar
 
 from kvproto.timestamps import ms_of_hlc
+from kvproto.usage import Usage
 
 T = TypeVar("T")
 KeyT = TypeVar("KeyT")
@@ -207,6 +208,8 @@ class Status:
         pending_hints: The number of hints that it stores for other nodes.
         unproven_partitions: The number of partitions on which it has not caught up, so that its
             responses do not count towards r.
+        keyspaces: For each keyspace with a size limit, a dict of the node's `bytes`, `hits`,
+            `misses`, `hit_rate`, `evictions` and `waiting_tombstones`.
     """
 
     node: str
@@ -225,6 +228,7 @@ class Status:
     wall_ms: int
     pending_hints: int
     unproven_partitions: int
+    keyspaces: dict[str, Usage] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

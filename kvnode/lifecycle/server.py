@@ -47,6 +47,7 @@ from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.admin.failed_jobs import JobMetrics
 from kvnode.runtime.admin.health import Health
 from kvnode.runtime.admin.http import HttpServer
+from kvnode.runtime.admin.keyspace_usage import KeyspaceMetrics
 from kvnode.runtime.admin.metrics import Timings, node_metrics
 from kvnode.runtime.admin.service import ClusterService
 from kvnode.runtime.admin.web_ui.service import PageService
@@ -405,6 +406,7 @@ class Server:
         self._site.registry.register(Timings(self._clients.latencies))
         self._site.registry.register(RedisMetrics(self._redis.host))
         self._site.registry.register(JobMetrics(self.node.jobs.failures))
+        self._site.registry.register(KeyspaceMetrics(self.node))
 
     async def _become_ready(self, stop: asyncio.Event) -> None:
         self.readiness.begin("the node is connecting to its peers")

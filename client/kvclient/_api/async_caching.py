@@ -141,10 +141,10 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
 
     async def _read_cached(self, key: Key, timeout: float | None) -> bytes | None:
         """Return a key's value, or None if it is absent or cannot be read now."""
-        found = None
         with _optional("read"):
-            found = await self.get(key, timeout=timeout)
-        return found
+            if (found := await self.get(key, timeout=timeout)) is not None:
+                return found
+        return None
 
     async def _try_lock(self, key: Key, lease_s: float, timeout: float | None) -> AsyncLease | None:
         """Take the lock for computing a key, or return None if another caller holds it."""

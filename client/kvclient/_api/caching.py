@@ -142,10 +142,10 @@ class Caching(KeyspaceView[Connection]):
 
     def _read_cached(self, key: Key, timeout: float | None) -> bytes | None:
         """Return a key's value, or None if it is absent or cannot be read now."""
-        found = None
         with _optional("read"):
-            found = self.get(key, timeout=timeout)
-        return found
+            if (found := self.get(key, timeout=timeout)) is not None:
+                return found
+        return None
 
     def _try_lock(self, key: Key, lease_s: float, timeout: float | None) -> Lease | None:
         """Take the lock for computing a key, or return None if another caller holds it."""

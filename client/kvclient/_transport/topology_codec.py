@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvclient._routing.router import KeyspaceSettings, Member, Topology
 from kvclient.results import Status
 from kvproto import kv_pb2 as pb
+from kvproto.usage import node_usage
 
 
 def topology_of(message: pb.Topology) -> Topology:
@@ -71,4 +72,5 @@ def status_of(status: pb.Status) -> Status:
         status.wall_ms,
         status.pending_hints,
         status.unproven_partitions,
+        node_usage(status),
     )

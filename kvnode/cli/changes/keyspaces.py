@@ -21,7 +21,9 @@ from kvnode.cli.changes import confirmation, members, transfers
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, nearest
 from kvnode.cli.repair import hints
+from kvproto.formatting import size
 from kvproto.tls import usual
+from kvproto.usage import Usage, cluster_usage
 
 _CHANGE_S = 10.0
 """The maximum time, in seconds, to wait for the nodes to agree on a change, even if --timeout is
@@ -44,20 +46,28 @@ _SETTINGS = (
 
 
 def show(arguments: Arguments) -> int:
-    """List the keyspaces with their settings."""
+    """List the keyspaces with their settings, and the usage of those with a size limit."""
     with target.client(arguments) as client:
         known = client.topology
+        keyspaces = known.keyspaces.values()
+        has_limit = any(one.max_bytes for one in keyspaces)
+        statuses = client.status() if has_limit else {}
+    usage = cluster_usage(each.keyspaces for each in statuses.values() if each)
     if arguments.json:
-        listed = [{"name": one.name, **_settings(one)} for one in known.keyspaces.values()]
+        listed = [
+            {"name": one.name, **_settings(one), "usage": usage.get(one.name)} for one in keyspaces
+        ]
         values = {"cluster": known.name, "epoch": known.epoch, "keyspaces": listed}
         print(json.dumps(values, indent=2))
         return 0
-    rows = [[one.name, *_cells(one)] for one in known.keyspaces.values()]
+    rows = [[one.name, *_cells(one), *_usage_cells(usage.get(one.name))] for one in keyspaces]
+    spare = "notify_keyspace_events,isolate_commands,feed,durability,ttl"
+    of_limits = "evict,evictions,hit_rate,size,max_bytes"
     terminal.table(
-        ("keyspace", *_SETTINGS),
+        ("keyspace", *_SETTINGS, "size", "hit_rate", "evictions"),
         rows,
-        right="n,r,w,ttl,feed",
-        spare="notify_keyspace_events,isolate_commands,feed,durability,ttl",
+        right="n,r,w,ttl,feed,max_bytes,size,hit_rate,evictions",
+        spare=f"{spare},resolve,sloppy,{of_limits}" if has_limit else f"{of_limits},{spare}",
     )
     return 0
 
@@ -214,7 +224,19 @@ def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:
 
 
 def _cells(one: kvclient.KeyspaceSettings) -> list[str]:
-    return [_cell(value) for value in _settings(one).values()]
+    values = _settings(one) | {"max_bytes": _size_cell(one.max_bytes) if one.max_bytes else None}
+    return [_cell(value) for value in values.values()]
+
+
+def _usage_cells(usage: Usage | None) -> list[str]:
+    if usage is None:
+        return ["-"] * 3
+    hit_rate = "-" if usage["hit_rate"] is None else f"{usage['hit_rate']:.1%}"
+    return [_size_cell(usage["bytes"]), hit_rate, str(usage["evictions"])]
+
+
+def _size_cell(number: int) -> str:
+    return size(number) if terminal.is_terminal() else str(number)
 
 
 def _cell(value: object) -> str:

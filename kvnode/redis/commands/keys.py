@@ -70,7 +70,7 @@ def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "TOUCH", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences="It is the same as EXISTS, because kvnode never evicts keys.",
+    differences="It is the same as EXISTS.",
 )  # fmt: skip
 @command("EXISTS", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ)
 def exists(session: Session, arguments: list[bytes]) -> Steps[Reply]:

@@ -14,7 +14,7 @@ from time import monotonic
 
 import kvnode
 from kvnode.core.ring.keyspaces.notification_flags import FLAGS, normalized_flags
-from kvnode.core.ring.types import Durability
+from kvnode.core.ring.types import Durability, Evict
 from kvnode.core.users.rights import Role
 from kvnode.redis.cluster.broker import Kind
 from kvnode.redis.cluster.keyspaces import DATABASES
@@ -30,6 +30,7 @@ from kvnode.redis.protocol.patterns import Pattern
 from kvnode.redis.protocol.replies import OK, CommandError, Reply, Text, shown
 from kvnode.redis.state.session import Session
 from kvnode.runtime.access.audit import note
+from kvnode.runtime.admin.keyspace_usage import keyspace_usage
 from kvnode.runtime.load import memory_bytes
 from kvnode.runtime.sockets import KEEPALIVE_IDLE_S
 from kvproto import kv_pb2
@@ -56,6 +57,8 @@ def time(session: Session, _: list[bytes]) -> Reply:
     "reports itself as a standalone master without replicas. The section `keyspace` covers the "
     "whole cluster. It is estimated from a sample, and can be some seconds old: DBSIZE is exact. "
     f"Hits and misses count whether these commands found something: {', '.join(sorted(LOOKUPS))}. "
+    "`maxmemory`, its policy, `used_memory_dataset` and `evicted_keys` describe the selected "
+    "keyspace. "
     "The section `kvnode` is added. In `commandstats`, "
     "rejected calls count as failed calls, and times include the wait for replicas.",
 )
@@ -81,7 +84,8 @@ def info(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     "CONFIG GET",
     -3,
     differences="It has only the parameters that have a counterpart in kvnode, and every user may "
-    "read them. `appendfsync` and `notify-keyspace-events` describe the selected keyspace.",
+    "read them. `appendfsync`, `maxmemory`, `maxmemory-policy` and `notify-keyspace-events` "
+    "describe the selected keyspace.",
 )
 def config_get(session: Session, arguments: list[bytes]) -> Reply:
     """Return the parameters that match the patterns."""
@@ -165,8 +169,8 @@ def _parameters(session: Session) -> Mapping[str, object]:
         "cluster-enabled": "no",
         "databases": 16,
         "maxclients": limits.redis_connections,
-        "maxmemory": 0,
-        "maxmemory-policy": "noeviction",
+        "maxmemory": _usage(session).max_bytes,
+        "maxmemory-policy": _eviction_policy(session),
         "notify-keyspace-events": keyspace.notify_keyspace_events if keyspace else "",
         "port" if session.login is None else "tls-port": _port(session),
         "save": "",
@@ -175,6 +179,17 @@ def _parameters(session: Session) -> Mapping[str, object]:
         "tcp-keepalive": KEEPALIVE_IDLE_S,
         "timeout": 0,
     }
+
+
+def _usage(session: Session) -> kv_pb2.KeyspaceUsage:
+    node = session.host.node
+    keyspace = node.topology.keyspace(session.keyspace)
+    return keyspace_usage(node, keyspace) if keyspace else kv_pb2.KeyspaceUsage()
+
+
+def _eviction_policy(session: Session) -> str:
+    keyspace = session.host.node.topology.keyspace(session.keyspace)
+    return "allkeys-lru" if keyspace and keyspace.evict is Evict.LRU else "noeviction"
 
 
 def _port(session: Session) -> str:
@@ -209,14 +224,15 @@ def _clients(session: Session) -> Mapping[str, object]:
 
 
 def _memory(session: Session) -> Mapping[str, object]:
-    used = memory_bytes()
+    used, usage = memory_bytes(), _usage(session)
     return {
         "used_memory": used,
         "used_memory_human": f"{used / (1 << 20):.2f}M",
         "used_memory_rss": used,
+        **({"used_memory_dataset": usage.bytes} if usage.max_bytes else {}),
         "number_of_cached_scripts": len(session.host.scripts),
-        "maxmemory": 0,
-        "maxmemory_policy": "noeviction",
+        "maxmemory": usage.max_bytes,
+        "maxmemory_policy": _eviction_policy(session),
     }
 
 
@@ -226,7 +242,7 @@ def _stats(session: Session) -> Mapping[str, object]:
         "total_connections_received": totals.connections,
         "total_commands_processed": totals.commands,
         "rejected_connections": totals.rejected_connections,
-        "evicted_keys": 0,
+        "evicted_keys": _usage(session).evictions,
         "keyspace_hits": session.host.stats.hits,
         "keyspace_misses": session.host.stats.misses,
         "pubsub_channels": len(broker.names(Kind.CHANNEL)),

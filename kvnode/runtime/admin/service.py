@@ -18,6 +18,7 @@ from kvnode.runtime.admin.changes import ChangeCalls
 from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.admin.convergence import ConvergenceCalls, Metric
 from kvnode.runtime.admin.failed_jobs import failed_jobs
+from kvnode.runtime.admin.keyspace_usage import limited_keyspaces
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.admin.repairs import RepairCalls
 from kvnode.runtime.clients.validation import Validator
@@ -118,6 +119,7 @@ class ClusterService:
             unproven_partitions=len(self._node.background.holdings.proofs.unproven),
             failed_jobs=failed_jobs(self._node.jobs.failures, now_us()),
             limits=self._node.limits.overrides(),
+            keyspaces=limited_keyspaces(self._node),
         )
 
     def _state(self) -> str:

@@ -219,6 +219,7 @@ def test_keyspace_commands_apply_changes_and_update_cluster_toml(
         "name": "carts", "n": 3, "r": 2, "w": 2, "sloppy": False, "resolve": "siblings",
         "ttl": 3600, "durability": "fsync", "isolate_commands": True,
         "feed": None, "notify_keyspace_events": None,
+        "max_bytes": None, "evict": None, "usage": None,
     }  # fmt: skip
     file = nodes.local.directory / "cluster.toml"
     assert "# for a test" in file.read_text()

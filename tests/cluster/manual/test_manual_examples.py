@@ -32,6 +32,7 @@ SCRIPT_PAGES = [
     "start/from-redis-or-cassandra.md",
     "use/conditional-writes.md",
     "use/change-feed.md",
+    "use/caching.md",
     "use/client.md",
     "redis/README.md",
     "redis/scripts.md",

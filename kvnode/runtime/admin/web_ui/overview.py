@@ -42,6 +42,7 @@ from kvproto import kv_pb2, page_pb2
 from kvproto.status import Code, StreamEnded
 from kvproto.stream import call_unary
 from kvproto.tls import TLS
+from kvproto.usage import cluster_usage, node_usage
 
 _POLL_TIMEOUT_S = 0.8
 _FRESH_S = 0.9
@@ -240,6 +241,7 @@ def _keyspaces(cluster: ClusterSnapshot) -> list[Json]:
     """Describe the keyspaces. Those with the same n and r have the same health."""
     by_quorum = {(each.n, each.r): each for each in cluster.topology.keyspaces}
     partitions = {quorum: _partitions(cluster, [each]) for quorum, each in by_quorum.items()}
+    usage = cluster_usage(node_usage(work.status) for work in cluster.living.values())
     return [
         {
             "name": each.name,
@@ -252,6 +254,9 @@ def _keyspaces(cluster: ClusterSnapshot) -> list[Json]:
             "isolate_commands": each.isolate_commands,
             "ttl_s": each.ttl_s,
             "feed_s": each.feed_s,
+            "max_bytes": each.max_bytes,
+            "evict": each.evict.value,
+            "usage": usage.get(each.name),
             "partitions": partitions[each.n, each.r],
         }
         for each in cluster.topology.keyspaces

@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.cli.changes import commands, keyspaces
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.core.ring.topology import Durability, Resolve
+from kvnode.core.ring.topology import Durability, Evict, Resolve
 from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
@@ -70,6 +70,8 @@ class KeyspaceCluster:
             known[name].skip_isolation = not change.set_isolation.isolate_commands
         for field, value in change.set_feed.ListFields():
             setattr(known[change.set_feed.name], field.name, value)
+        for field, value in change.set_limit.ListFields():
+            setattr(known[change.set_limit.name], field.name, value)
         del self.node.topology.keyspaces[:]
         self.node.topology.keyspaces.extend(known.values())
 
@@ -198,10 +200,15 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
         "isolate_commands",
         "feed",
         "notify_keyspace_events",
+        "max_bytes",
+        "evict",
+        "size",
+        "hit_rate",
+        "evictions",
     ]
     assert rows == [
-        ["default", "1", "1", "1", "true", "majority", "-", "fsync", "true", "-", "-"],
-        ["carts", "1", "1", "1", "false", "majority", "60", "fsync", "true", "-", "-"],
+        ["default", "1", "1", "1", "true", "majority", "-", "fsync", "true", *["-"] * 7],
+        ["carts", "1", "1", "1", "false", "majority", "60", "fsync", "true", *["-"] * 7],
     ]
     shown = json.loads(run("keyspace", "list", "--json", *where)[1])
     assert (shown["cluster"], shown["epoch"]) == ("far", 2)
@@ -209,6 +216,7 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
         "name": "carts", "n": 1, "r": 1, "w": 1, "sloppy": False, "resolve": "majority",
         "ttl": 60, "durability": "fsync", "isolate_commands": True,
         "feed": None, "notify_keyspace_events": None,
+        "max_bytes": None, "evict": None, "usage": None,
     }  # fmt: skip
 
 
@@ -242,6 +250,7 @@ def test_keyspace_list_reports_an_unreachable_cluster(run: Run) -> None:
 def test_resolve_and_durability_options_accept_the_values_of_cluster_toml() -> None:
     assert tuple(Resolve) == commands.RESOLVE
     assert tuple(Durability) == commands.DURABILITY
+    assert tuple(Evict) == commands.EVICT
 
 
 def test_feed_and_notification_flags_reach_cluster_toml(run: Run, cluster: LocalCluster) -> None:
@@ -271,3 +280,32 @@ def test_isolation_is_turned_off_and_on_and_cluster_toml_names_it_only_while_off
             assert (status, f"isolate_commands = {json.dumps(is_on)}" in out) == (0, True)
             assert [each.isolate_commands for each in config.load(file).keyspaces] == [True, is_on]
             assert ("isolate_commands" in file.read_text()) is not is_on
+
+
+def test_the_size_limit_is_in_cluster_toml_only_while_it_is_set(run: Run, cluster: LocalCluster):
+    own = KeyspaceCluster(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
+    file = cluster.directory / "cluster.toml"
+    with own.node:
+        for verb, mb, evict in (("create", 5, Evict.LRU), ("alter", 0, Evict.NONE)):
+            options = f"--max-bytes={mb}MB", f"--evict={evict}"
+            assert run("keyspace", verb, "cache", *options, "--data", cluster.directory)[0] == 0
+            cache = config.load(file).keyspaces[1]
+            assert (cache.max_bytes, cache.evict) == (mb * 1_000_000, evict)
+            assert [key in file.read_text() for key in ("max_bytes =", "evict =")] == [mb > 0] * 2
+
+
+@pytest.mark.parametrize("size", ["", "-1", "5XB", "MB", "0.5", "1e6", "99999999TB"])
+def test_a_malformed_size_is_a_usage_error(run: Run, far: KeyspaceCluster, size: str) -> None:
+    status, _, output = run(
+        "keyspace", "create", "c", f"--max-bytes={size}", "--seeds", far.node.address
+    )
+    assert (status, "such as 5000000, 5MB" in output) == (2, True)
+
+
+def test_keyspace_list_shows_the_usage_of_a_limited_keyspace(run: Run, far: KeyspaceCluster):
+    where = ("--seeds", far.node.address)
+    run("keyspace", "alter", "default", "--max-bytes", "1.5 kib", "--evict", "LRU", *where)
+    far.node.status.keyspaces.add(name="default", bytes=900, hits=3, misses=1, evictions=7)
+    assert run("keyspace", "list", *where)[1].split()[-5:] == ["1536", "lru", "900", "75.0%", "7"]
+    (shown,) = json.loads(run("keyspace", "list", "--json", *where)[1])["keyspaces"]
+    assert shown["usage"]["hit_rate"] == 0.75

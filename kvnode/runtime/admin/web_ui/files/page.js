@@ -224,6 +224,21 @@ function renderKeyspaces(keyspaces) {
   });
 }
 
+function renderSizeLimits(keyspaces) {
+  byId("size-limits").hidden = !keyspaces.length;
+  renderTable("usage", keyspaces, {
+    keyOf: (keyspace) => keyspace.name,
+    cells: ({ usage, max_bytes, evict }) => [
+      size(usage.bytes),
+      size(max_bytes),
+      evict,
+      usage.hit_rate === null ? NO_VALUE : percent(usage.hit_rate),
+      whole.format(usage.evictions),
+      whole.format(usage.waiting_tombstones),
+    ],
+  });
+}
+
 function renderOperations(operations) {
   renderTable("operations", operations, {
     keyOf: (each) => each.operation,
@@ -446,6 +461,7 @@ function render(response) {
   renderSummary(cluster);
   renderNodes(cluster.nodes);
   renderKeyspaces(cluster.keyspaces);
+  renderSizeLimits(cluster.keyspaces.filter((keyspace) => keyspace.usage));
   renderOperations(operations);
   renderHotKeys(cluster.keys);
   renderTasks(cluster.under_way);

@@ -141,3 +141,12 @@ def test_web_ui_loads_no_external_resources():
         assert set(links) <= {"http://www.w3.org"}, name  # The SVG namespace is never fetched.
     linked = re.findall(r'(?:href|src)="([^"]+)"', TEXTS["index.html"])
     assert set(linked) - {"data:,"} <= TEXTS.keys()
+
+
+def test_a_limited_keyspace_shows_its_fullest_node_and_the_counts_of_all_nodes():
+    first, second = work("n1"), work("n2")
+    first.status.keyspaces.add(name="default", bytes=70, hits=3, evictions=1)
+    second.status.keyspaces.add(name="default", bytes=90, misses=1, evictions=2)
+    known = topology(3, keyspaces=[replace(DEFAULT, max_bytes=100)])
+    (shown,) = to_json(snapshot(first, second, DOWN, known=known), 1)["keyspaces"]
+    assert [shown["usage"][name] for name in ("bytes", "hit_rate", "evictions")] == [90, 0.75, 3]

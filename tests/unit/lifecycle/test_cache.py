@@ -1,0 +1,88 @@
+"""A keyspace as a cache, from the client to a complete node in this process."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+import redis.asyncio
+
+import kvclient
+from kvclient.bounds import KEY_BYTES
+from tests.unit.lifecycle.builders import Cluster
+from tests.unit.runtime.builders import until
+
+pytestmark = pytest.mark.slow
+
+
+async def test_concurrent_misses_compute_once_and_leave_only_the_value(tmp_path):
+    cluster = Cluster(tmp_path, 1, "[limits]\nmax_skew_ms = 1000\n")
+    async with cluster.node() as node, kvclient.AsyncClient(node.address, timeout=60) as db:
+        pages, calls = db.as_json(), []
+
+        async def compute():
+            calls.append([item async for item in pages.items()])
+            return {"title": "Home"}
+
+        callers = (pages.get_or_set("home", compute, ttl=600, lease=60) for _ in range(20))
+        assert await asyncio.gather(*callers) == [{"title": "Home"}] * 20
+        assert calls == [[]]
+        assert 0 < await db.ttl("home") <= 601
+        assert await db.get_or_set("k" * KEY_BYTES, lambda: b"long") == b"long"
+        assert await db.collection("c").get_or_set("home", lambda: b"entry") == b"entry"
+        await until(lambda: node.server.node.replica.trees.census.records == 3)
+
+
+async def test_a_cancelled_caller_frees_its_lock(tmp_path):
+    async with (
+        Cluster(tmp_path, 1).node() as node,
+        kvclient.AsyncClient(node.address, timeout=60) as db,
+    ):
+        began = asyncio.Event()
+        call = asyncio.create_task(db.get_or_set("k", lambda: began.set() or asyncio.Future()))
+        await began.wait()
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        assert [name async for name in db.collections()] == []
+
+
+async def test_a_full_keyspace_still_returns_computed_values(tmp_path):
+    cluster = Cluster(tmp_path, 1, 'max_bytes = "1kB"\n')
+    async with cluster.node() as node, kvclient.AsyncClient(node.address, timeout=60) as db:
+        for number in range(10):
+            assert await db.get_or_set(f"k{number}", lambda: bytes(400)) == bytes(400)
+        assert 0 < await db.count() < 10
+        assert [name async for name in db.collections()] == []
+
+
+async def test_status_metrics_and_redis_report_the_limit_and_the_evictions(tmp_path):
+    async with (
+        Cluster(tmp_path, 1).node() as node,
+        kvclient.AsyncClient(node.address, timeout=60) as db,
+        redis.asyncio.from_url(f"redis://{node.address}") as resp,
+    ):
+
+        def metric(name):
+            return node.site.registry.get_sample_value(
+                f"kvnode_keyspace_{name}", {"keyspace": "default"}
+            )
+
+        assert metric("bytes") is None
+        with pytest.raises(kvclient.InvalidRequest, match="evict must be one of none, lru"):
+            await db.alter_keyspace("default", evict="random")
+        await db.alter_keyspace("default", max_bytes="10kB", evict="lru")
+        await db.put("k", bytes(99))
+        await db.get_many(["k", "absent"])
+        await until(lambda: metric("bytes") == 100)
+        assert (await db.status(timeout=60))["n1"].keyspaces["default"]["hit_rate"] == 0.5
+        assert (await resp.info("memory"))["used_memory_dataset"] == 100
+        assert await resp.config_get("maxmemory*") == {
+            "maxmemory": "10000",
+            "maxmemory-policy": "allkeys-lru",
+        }
+        await db.put_many({f"k{number}": bytes(1_000) for number in range(30)})
+        await until(lambda: metric("evictions_total") >= 10)
+        info = await resp.info("memory", "stats")
+        assert (info["maxmemory"], info["maxmemory_policy"]) == (10_000, "allkeys-lru")
+        assert info["evicted_keys"] >= 10
