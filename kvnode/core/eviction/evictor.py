@@ -85,7 +85,7 @@ class Evictor(Service):
         self.runner = Runner(replica, coordinator, self._new_id, registry.wake, window)
         self._caches: dict[bytes, _Cache] = {}
         self._evictions: Counter[str] = Counter()
-        self._view: tuple[int, list[NodeNumber]] | None = None
+        self._view: tuple[int, list[NodeNumber]] = (0, [])
         """The epoch and the healthy members for which the shares were computed."""
         self._now = self._begins_at = self._reports_at = 0
 
@@ -156,7 +156,10 @@ class Evictor(Service):
         count.expire(self._replica.wall_ms)
         excess = cache.share.excess(count) - sum(cache.claims.values())
         most = min(_CLAIMS_MAX, self.runner.window + len(cache.postponed))
-        remover = Remover(self._replica, count.keyspace, self._recency, self._evictions)
+        are_all_up = len(self._view[1]) == len(self._replica.topology.members)
+        remover = Remover(
+            self._replica, count.keyspace, self._recency, self._evictions, are_all_up=are_all_up
+        )
         while excess > 0 and cache.candidates and len(cache.claims) < most:
             used_ms, key, size = candidate = cache.candidates.popleft()
             is_led = self._replica.trees.partition_of(key) in cache.share.led

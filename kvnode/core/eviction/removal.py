@@ -47,11 +47,18 @@ _UPLOAD_POLL_US = 10_000_000
 class Remover:
     """Creates the removals of one keyspace's keys."""
 
-    __slots__ = ("_evictions", "_keyspace", "_recency", "_replica")
+    __slots__ = ("_are_all_up", "_evictions", "_keyspace", "_recency", "_replica")
 
     def __init__(
-        self, replica: Replica, keyspace: Keyspace, recency: Recency, evictions: Counter[str]
+        self,
+        replica: Replica,
+        keyspace: Keyspace,
+        recency: Recency,
+        evictions: Counter[str],
+        *,
+        are_all_up: bool,
     ) -> None:
+        self._are_all_up = are_all_up
         self._replica, self._keyspace = replica, keyspace
         self._recency, self._evictions = recency, evictions
 
@@ -68,11 +75,7 @@ class Remover:
     def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
         if is_protected(record, self._replica.wall_ms):
             return
-        write = self._delete_of(key, record)
-        (result,) = yield [write]
-        is_conditional = type(write.operation) is Conditional
-        if is_conditional and decode_result(result.number).verdict is not Verdict.WON:
-            raise Postponed
+        yield from self._delete(key, record)
         self._evictions[self._keyspace.name] += 1
         if has_header(record):
             yield from self._remove_members(key)
@@ -82,12 +85,24 @@ class Remover:
             if name not in self._cards_in(key, after) and (card := (yield from self._card(name))):
                 yield from self._remove_parts(name, card)
 
+    def _delete(self, key: StorageKey, record: Record) -> Steps[None]:
+        write = self._delete_of(key, record)
+        if type_of(record).is_convergent:
+            # The delete of a CRDT also removes the updates that this replica has missed.
+            (current,) = yield [QuorumRead(key)]
+            if current.versions != record.versions:
+                raise Postponed
+        (result,) = yield [write]
+        is_conditional = type(write.operation) is Conditional
+        if is_conditional and decode_result(result.number).verdict is not Verdict.WON:
+            raise Postponed
+
     def _delete_of(self, key: StorageKey, record: Record) -> Write:
         """Return the delete that removes the versions of `record`."""
         newest = max(record.versions, key=lambda version: version.timestamp)
         is_register = len(record.versions) == 1 and is_proposal(newest.extension)
         if proposal := newest if is_register else ruling_proposal(record):
-            # A plain delete would win against a concurrent conditional write.
+            # A plain delete would drop the receipts, and an exclusive writer could overlook it.
             request = ConditionalRequest(
                 Action.DELETE, Condition.VERSION, version=proposal.timestamp, is_first=True,
                 is_raw=True,
@@ -111,7 +126,7 @@ class Remover:
             return
         if COUNTER.state_of(record.versions).ruling_header():
             # The key has only expired or been emptied, so its watermark is not final.
-            yield [self._delete_of(key, record)]
+            yield from self._delete(key, record)
             (record,) = yield [LocalRead(key)]
         watermark = COUNTER.state_of(record.versions).full_header().cleared
         (start, end), has_survivors = members_of(key), False
@@ -148,7 +163,8 @@ class Remover:
         if name in self._cards_in(key, owner):
             yield from self._remove_key(key, owner)
             return
-        if last.versions:
+        # While a member is unreachable, the manifest may be in a hint that no read can find.
+        if last.versions and self._are_all_up:
             ends_ms = max(written_ms(last), written_ms(record)) + MANIFEST_WAIT_MS
         else:
             ends_ms = written_ms(record) + UPLOAD_MS

@@ -27,6 +27,7 @@ from kvnode.core.quorum.usage import OWN_SESSIONS
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record
+from kvnode.core.versions.resolve import EVICTION_MARK
 from kvnode.core.writes.operation import Operation
 
 EVICTION_SESSION = SessionId(OWN_SESSIONS + 1)
@@ -168,7 +169,8 @@ class Runner:
                     read = ReplicaRead(number, key, deadline, b"", metadata_only=True)
                     tick.out.send(self._replica.number, read)
                 case Write(key, operation, seen, timestamp):
-                    write_id = self._replica.actor.to_bytes(8) + number.to_bytes(8)
+                    client = EVICTION_MARK + self._replica.actor.to_bytes(8)[len(EVICTION_MARK) :]
+                    write_id = client + number.to_bytes(8)
                     header = (number, key, keyspace, keyspace.w, deadline, seen)
                     writes.append(ClientWrite(*header, write_id, timestamp, operation))
                 case QuorumRead(key):

@@ -9,6 +9,7 @@ versions, these rules apply in order (see docs/internals/read-path.md):
 - Each replica has one vote, for the newest surviving version (by timestamp, then dot) that it
   accepted. The vote is ignored if that version is older than the newest version by more than any
   write can take, because the newer write was then meant to replace it.
+- Votes for an eviction's tombstone are ignored if there is a newer version.
 - The value with the most votes wins. A tie goes to the newest version that has a vote. Without any
   votes, the newest version wins.
 - The result is provisional if the replicas that have not responded could cancel the winner's lead.
@@ -37,6 +38,8 @@ CONCURRENCY_WINDOW_MS = 10_000
 """The longest time in ms that a write is assumed to take. If two timestamps differ by more, the
 older write finished before the newer one began, and its votes are ignored.
 """
+EVICTION_MARK = b"\0lru"
+"""The start of the write id of an eviction's tombstone, which has the evicted value's timestamp."""
 _ABSENCE = None
 Value = bytes | None
 """The result of a read: bytes, or None for an absent key."""
@@ -194,10 +197,13 @@ def counted_votes(record: Record) -> dict[int, Dot]:
 
 
 def _majority(record: Record, owners: Sequence[int], unanswered: int, now_ms: int) -> Decision:
-    since = timestamp(
-        max(wall_ms(one.timestamp) for one in record.versions) - CONCURRENCY_WINDOW_MS
-    )
-    versions = {one.dot: one for one in record.versions if one.timestamp >= since}
+    newest = max(one.timestamp for one in record.versions)
+    since = timestamp(wall_ms(newest) - CONCURRENCY_WINDOW_MS)
+    versions = {
+        one.dot: one
+        for one in record.versions
+        if one.timestamp >= (newest if _is_eviction(one) else since)
+    }
     tally: dict[Value, list[Version]] = {}
     for dot in filter(versions.__contains__, counted_votes(record).values()):
         tally.setdefault(_value(versions[dot], now_ms), []).append(versions[dot])
@@ -213,6 +219,10 @@ def _majority(record: Record, owners: Sequence[int], unanswered: int, now_ms: in
         rule += f"; provisional: {unanswered} of {len(owners)} replicas did not respond"
         return Decision(winner, Confidence.PROVISIONAL, rule)
     return Decision(winner, Confidence.VOTED, rule)
+
+
+def _is_eviction(version: Version) -> bool:
+    return version.is_tombstone and version.write_id.startswith(EVICTION_MARK)
 
 
 def _describe(votes: int, rival: int) -> str:

@@ -65,6 +65,11 @@ def fill(cluster, numbers):
     cluster.advance(0.1)
 
 
+def increment(cluster, name):
+    write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
+    cluster.run(cluster.write_request(Increment(b"5"), name, write_id=write_id))
+
+
 def has(cluster, name):
     """Return whether any running node has a value, without using the key."""
     return any(not is_absence(cluster[n].record(name), cluster.wall_ms) for n in cluster.running)
@@ -160,6 +165,30 @@ def test_a_write_that_the_evicting_replica_has_not_seen_survives(is_explicit):
 
 
 @slow
+@pytest.mark.parametrize("kind", ["conditional", "on one replica", "over a counter"])
+def test_an_eviction_loses_to_a_missed_write_however_few_votes_that_has(kind):
+    cluster = cache()
+    first, second, third = cluster.replicas(KEY)
+    increment(cluster, KEY) if kind == "over a counter" else cluster.put(KEY, b"old")
+    cluster.advance(1)
+    cluster.disconnect(first)
+    if kind == "conditional":
+        call(cluster, Action.PUT, Condition.PRESENT, b"new", key=KEY, to=second)
+    else:
+        if kind == "on one replica":
+            cluster.disconnect(third)
+        cluster.put(KEY, b"new", to=second, w=1)
+    cluster.connect(first)
+    cluster.connect(third)
+    cluster.hold(lambda sender, receiver, _: sender == first != receiver)
+    lower_limit(cluster)
+    assert cluster.held
+    lower_limit(cluster, 1_000)
+    cluster.release()
+    assert cluster.get(KEY, r=3).value == b"new"
+
+
+@slow
 def test_a_key_that_is_written_after_it_was_chosen_is_not_evicted():
     cluster = cache()
     cluster.put(KEY, b"old")
@@ -205,8 +234,7 @@ def test_eviction_resumes_when_a_write_quorum_is_reachable_again():
 @slow
 def test_counters_entries_and_conditionally_written_values_are_evicted():
     cluster = cache()
-    write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
-    cluster.run(cluster.write_request(Increment(b"5"), key(b"counter"), write_id=write_id))
+    increment(cluster, key(b"counter"))
     cluster.put(key(b"room", b"entry"), VALUE)
     call(cluster, Action.PUT, Condition.ABSENT, b"token", ttl_ms=60_000, key=key(b"nx"))
     call(cluster, Action.PUT, Condition.ABSENT, b"1", key=key(b"nx number"))
@@ -275,13 +303,17 @@ def test_a_large_value_goes_with_all_its_parts():
 
 
 @slow
-@pytest.mark.parametrize(("parts", "wait_ms"), [(8, MANIFEST_WAIT_MS), (7, UPLOAD_MS)])
-def test_parts_without_a_manifest_go_only_once_their_upload_must_have_ended(parts, wait_ms):
+@pytest.mark.parametrize(
+    ("parts", "down", "wait_ms"),
+    [(8, (), MANIFEST_WAIT_MS), (7, (), UPLOAD_MS), (8, (3,), UPLOAD_MS)],
+)
+def test_parts_without_a_manifest_go_only_once_their_upload_must_have_ended(parts, down, wait_ms):
     cluster = cache(2_000)
+    cluster.stop(*down)
     upload(cluster, parts)
     before = sizes(cluster)
     cluster.now = Instant(cluster.now + 1_000 * (wait_ms - 15_000))
     cluster.advance(12)
     assert sizes(cluster) == before
     cluster.advance(15)
-    assert sizes(cluster) == [0] * 3
+    assert not any(sizes(cluster))

@@ -12,6 +12,7 @@ from kvnode.core.background_messages import (
     HashesResponse,
     KeysRequest,
     KeysResponse,
+    KeysUsed,
     PartitionRoot,
     RootComparison,
     RootResult,
@@ -51,6 +52,7 @@ REQUESTS: list[ExchangeRequest] = [
     KeysRequest(4, P, KEYS[0], KEYS[1], 1),
     KeysRequest(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
+    KeysUsed((0, 0xFFFF_FFFF)),
 ]
 RESPONSES: list[ExchangeResponse] = [
     RootsResponse(
