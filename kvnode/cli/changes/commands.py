@@ -169,7 +169,7 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--evict", type=_one_of(EVICT), choices=EVICT, metavar="HOW",
-        help="at the limit, refuse writes (none) or delete the least recently used keys (lru)",
+        help="at the limit, refuse writes (none) or evict the least recently used keys (lru)",
     )  # fmt: skip
 
 
