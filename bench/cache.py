@@ -37,7 +37,7 @@ class Store(NamedTuple):
 
     missing: Callable[[list[bytes]], list[bytes]]
     put: Callable[[dict[bytes, bytes]], object]
-    count: Callable[[], int]
+    resident: Callable[[], int]
 
 
 class Outcome(NamedTuple):
@@ -84,7 +84,7 @@ def replay(store: Store, trace: Trace, seconds: float) -> Outcome:
     for number, batch in enumerate(trace):
         time.sleep(max(0.0, began + seconds * number / len(trace) - time.monotonic()))
         if number in sampled:
-            sizes.append(store.count())
+            sizes.append(store.resident())
         if missing := store.missing(batch):
             store.put(dict.fromkeys(missing, _VALUE))
         if number >= warm:

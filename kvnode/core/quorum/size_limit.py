@@ -43,8 +43,8 @@ def limit_refusal(replica: Replica, write: ClientWrite) -> tuple[ErrorCode, str]
 
 
 def _adds_data(replica: Replica, write: ClientWrite) -> bool:
-    key, name = write.key, called(write.key)
-    match operation := write.operation:
+    key, name, operation = write.key, called(write.key), write.operation
+    match operation:
         case Delete() | Touch():
             return False
         case Put() if is_part(key):  # A large value's card is rewritten before its parts go.
@@ -58,7 +58,8 @@ def _adds_data(replica: Replica, write: ClientWrite) -> bool:
         case Conditional(request):
             is_exempt = is_lease_key(name) or is_pop_claim(name, request.value)
             return operation.adds_data and not is_exempt and _enlarges(replica, key, request)
-    return True
+        case _:
+            return True
 
 
 def _enlarges(replica: Replica, key: StorageKey, request: ConditionalRequest) -> bool:
