@@ -42,12 +42,27 @@ def started_periodic(wanted: Wanted) -> Iterator[Target]:
 
 
 @contextmanager
-def _started(name: str, wanted: Wanted, durability: Durability) -> Iterator[Target]:
+def started_in_memory(wanted: Wanted) -> Iterator[Target]:
+    """Run a cluster that keeps its data only in memory, even if `wanted.is_synced` is set.
+
+    Raises:
+        BenchError: A node did not start.
+    """
+    with _started("kvnode-memory", wanted, Durability.FSYNC, memory_bytes=1 << 30) as target:
+        yield target
+
+
+@contextmanager
+def _started(
+    name: str, wanted: Wanted, durability: Durability, memory_bytes: int = 0
+) -> Iterator[Target]:
     with (
         tempfile.TemporaryDirectory(prefix="kvnode-bench-", dir=wanted.parent) as folder,
         closing(Ports(wanted.nodes)) as ports,
     ):
         settings = configured(wanted.nodes, ports.numbers[0], durability)
+        limits = dataclasses.replace(settings.limits, memory_store_bytes=memory_bytes)
+        settings = dataclasses.replace(settings, limits=limits)
         cluster = LocalCluster.create(Path(folder) / "cluster", settings)
         try:
             yield serving(name, cluster)

@@ -61,6 +61,7 @@ Starter: TypeAlias = Callable[[Wanted], AbstractContextManager[Target]]
 SYSTEMS: dict[str, str] = {
     "kvnode": "bench.cluster:started",
     "kvnode-periodic": "bench.cluster:started_periodic",
+    "kvnode-memory": "bench.cluster:started_in_memory",
     "etcd": "bench.peers.etcd:started",
     "redis": "bench.peers.redis:started",
     "zookeeper": "bench.peers.zookeeper:started",

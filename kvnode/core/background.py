@@ -95,7 +95,7 @@ class Background:
             registry, replica.number, holdings.topology, proposer,
             is_proven=replica.proofs.has_all, keeps=self._keeps, disk_usage=disk_usage,
             journal_end=lambda: JournalEnd(replica.number, replica.journal.id, replica.journal.end),
-            min_free_bytes=limits.min_free_bytes,
+            min_free_bytes=limits.reserve_bytes,
         )  # fmt: skip
         self.handoff = Handoff(
             registry, hints, limits, fallback, number=replica.number, alarms=replica.alarms

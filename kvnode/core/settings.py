@@ -506,6 +506,20 @@ class Limits:
         high=1 << 40,
         doc="Size of the storage engine's block cache.",
     )
+    memory_store_bytes: int = _limit(
+        0,
+        unit="bytes",
+        low=0,
+        high=1 << 44,
+        doc="If not 0, a node keeps its data in this much memory (at least 1 MiB) instead of on "
+        "disk, and loses it when it stops. min_free_bytes then applies to this memory, but "
+        "deletes are never refused.",
+    )
+
+    @property
+    def reserve_bytes(self) -> int:
+        """The space that puts and rebalancing must leave free in a node's store."""
+        return min(self.min_free_bytes, self.memory_store_bytes // 4 or self.min_free_bytes)
 
     def overrides(self) -> dict[str, float]:
         """Return the limits that differ from their defaults, by name. A word is given by its

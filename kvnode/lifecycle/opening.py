@@ -23,6 +23,7 @@ from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.lifecycle.cluster_key import ClusterKey
 from kvnode.lifecycle.job_failures import inherited_failures
+from kvnode.lifecycle.memory_start import open_memory_store
 from kvnode.lifecycle.signals import SIGNALS
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.lifecycle.store_completeness import this_boot
@@ -33,6 +34,7 @@ from kvnode.storage.compaction_policy import disk_bytes
 from kvnode.storage.damage import add_damage
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import RocksEngine, open_engine
+from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import (
     finish_rebuild,
@@ -60,7 +62,7 @@ class OpenedStore:
 
     node: Node
     identity: NodeIdentity
-    engine: RocksEngine
+    engine: RocksEngine | MemoryStore
 
 
 def open_node(
@@ -82,7 +84,15 @@ def open_node(
         StorageDamaged: The store is unreadable even after a rebuild.
         StorageFull: There is not enough disk space for a rebuild.
         StorageError: The store cannot be opened now.
+        DataDirectoryError: The directory was used with the other kind of store.
     """
+    is_memory = config.limits.memory_store_bytes > 0
+    folder.check_kind(is_memory=is_memory)
+    if is_memory:
+        store = open_memory_store(folder, config.limits)
+        return _start_node(
+            store, folder, config, cluster_key, node_id, incarnation, is_restored=is_restored
+        )
     disk = disk_bytes(folder.store_path.parent)
     tuning = Tuning(block_cache=config.limits.block_cache_bytes).fit(disk)
     prepare_store(folder, tuning, report)
@@ -175,7 +185,7 @@ def rebuild_store(folder: DataDirectory, tuning: Tuning, why: str, report: Repor
 
 
 def _start_node(
-    engine: RocksEngine,
+    engine: RocksEngine | MemoryStore,
     folder: DataDirectory,
     config: ClusterConfig,
     cluster_key: ClusterKey,
@@ -199,7 +209,10 @@ def _start_node(
     )
     planned = replace(initial_topology(config, cluster_key.cluster_id), epoch=PLANNED_EPOCH)
     begun = start_incarnation(engine, folder, start, born=planned)
-    engine.end_start(config.limits.min_free_bytes)
+    if isinstance(engine, MemoryStore):
+        begun.node.replica.has_repair_space = lambda: engine.free_bytes > 0
+    else:
+        engine.end_start(config.limits.min_free_bytes)
     folder.note_begun()
     if may_forget_old(begun.node):
         forget_old(folder.store_path)

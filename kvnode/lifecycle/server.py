@@ -76,6 +76,7 @@ from kvnode.runtime.watchdog import Watchdog
 from kvnode.storage.committer import Committer, Flushes
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import RocksEngine
+from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import Position
 
 log = logging.getLogger(__name__)
@@ -96,7 +97,7 @@ class Server:
         self,
         node: Node,
         identity: NodeIdentity,
-        engine: RocksEngine,
+        engine: RocksEngine | MemoryStore,
         folder: DataDirectory,
         *,
         limits: Limits,
@@ -212,6 +213,14 @@ class Server:
         def notify(position: Position) -> None:
             loop.call_soon_threadsafe(pump.on_synced, position)
 
+        memory = self._engine if isinstance(self._engine, MemoryStore) else None
+
+        def request_save(position: Position) -> None:
+            if memory is not None and memory.is_saved:  # the storage thread has nothing to do
+                loop.call_soon(pump.on_synced, position)
+            else:
+                self._committer.request(position)
+
         self._committer = Committer(
             self.disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
         )
@@ -221,13 +230,13 @@ class Server:
             self.node,
             self._engine,
             self,
-            request_sync=self._committer.request,
+            request_sync=self._committer.request if memory is None else request_save,
             request_later=self._committer.request_later,
             on_alarm=self._on_alarm,
             on_proven=self._on_proven,
             on_scrubbed=self._on_scrubbed,
             on_touched=self._on_touched,
-            on_wanted=self._warm_start.note,
+            on_wanted=self._warm_start.note if memory is None else lambda _: None,
             on_decided=self.identity.on_decided,
             on_restored=self._on_restored,
             on_blocked=self._turn_away,
@@ -418,11 +427,22 @@ class Server:
             await asyncio.sleep(_DRAIN_POLL_S)
         if self._gate is not None:
             self._gate.open()
+        if self._limits.memory_store_bytes:
+            await self._refill(stop)
         self.readiness.open()
         if why := self.identity.why_isolated:
             log.warning("not_ready why=%s", why)
         else:
             log.info("ready peers_up=%d", up)
+
+    async def _refill(self, stop: asyncio.Event) -> None:
+        """Wait until a node in memory has its data back, so that the next node may restart."""
+        self.readiness.begin("the node is refilling its memory, which needs the other replicas")
+        proofs = self.node.replica.proofs
+        while not stop.is_set():
+            if self.identity.why_isolated or proofs.is_refilled:
+                return
+            await asyncio.sleep(_DRAIN_POLL_S)
 
     async def _drain(self, health: Health) -> None:
         """Reject new requests, and wait up to `drain_ms` for those in flight."""

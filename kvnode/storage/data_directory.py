@@ -6,6 +6,7 @@
     rebuild          exists while the store is known to be damaged; holds the reason
     begun            exists once a store was created, so that a missing store is noticed
     store/           the engine's files (store.old, store.new: see kvnode.storage.rebuild)
+    memory-state     replaces store/ if the node runs in memory (kvnode.storage.memory_store)
 
 The *seal* lists the store's files at a clean stop, each with its length and, except for tables, its
 digest. It detects damage that RocksDB misses: a truncated manifest describes a valid older store,
@@ -42,6 +43,7 @@ _REBUILD = "rebuild"
 _BEGUN = "begun"
 _UNREADABLE = "unreadable"
 _STORE = "store"
+MEMORY_STATE = "memory-state"
 _SEALED = ("CURRENT", "MANIFEST-*", "*.log", "*.sst", "*.blob")
 _IGNORED_FILES = (_LOCK, "*.log*", "*.pid", ".*", "lost+found", "*.tmp")
 
@@ -117,6 +119,24 @@ class DataDirectory:
     def store_path(self) -> Path:
         """The directory of the engine's files."""
         return self.path / _STORE
+
+    @property
+    def state_path(self) -> Path:
+        """The file with the topology and the promises of a node that runs in memory."""
+        return self.path / MEMORY_STATE
+
+    def check_kind(self, *, is_memory: bool) -> None:
+        """Raise DataDirectoryError if the directory was used with the other kind of store."""
+        if is_memory and any(each.is_dir() for each in self.path.glob(f"{_STORE}*")):
+            raise DataDirectoryError(
+                f"data directory {self.path} holds durable data, so its node cannot run in "
+                "memory: unset memory_store_bytes in cluster.toml, or choose another directory"
+            )
+        if not is_memory and self.state_path.exists():
+            raise DataDirectoryError(
+                f"data directory {self.path} belongs to a node that runs in memory: set "
+                "memory_store_bytes in cluster.toml, or choose another directory"
+            )
 
     def mark_clean_stop(self) -> None:
         """Record a clean stop, with a fingerprint of each file of the synced and closed store."""

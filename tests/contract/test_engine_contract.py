@@ -1,7 +1,8 @@
 """The contract of `kvnode.storage.port`, checked against every engine.
 
-The engines are RocksDB, the in-memory engine of the unit tests, and the simulator's disk. Each test
-runs against all three, so a fake cannot accept a call or return a result that RocksDB would not.
+The engines are RocksDB, and the memory engine in three forms: as a node's store, with the faults of
+the unit tests, and as the simulator's disk. A node's memory store loses its records in a crash, so
+tests/unit/storage/test_memory_store.py replaces the tests that need a `Machine` for it.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from kvnode.core.messages import Scan
 from kvnode.storage import engine as rocks_engine
 from kvnode.storage import port
 from kvnode.storage.engine import RocksEngine, open_engine
+from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import (
     BEHIND_ALL,
     CHUNK_REFERENCE,
@@ -36,7 +38,7 @@ from kvnode.storage.port import (
     scan_all,
 )
 from tests.sim.world.disk import Disk
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.spaces import answer_scan
 from tests.support.processes.powercut import cut_power
 from tests.support.stores import copy_live, flip_bit, newest, put, put_staged
@@ -125,9 +127,9 @@ class RocksMachine(Machine):
         self.engine = open_engine(self._store, sync_journal=self._journal)
 
 
-class MemoryMachine(Machine):
+class FaultyMachine(Machine):
     def __init__(self) -> None:
-        self.engine: MemoryEngine = MemoryEngine()
+        self.engine: FaultyEngine = FaultyEngine()
 
     def kill(self) -> None:
         self.engine.close(clean=False)
@@ -170,7 +172,7 @@ class SimulatedMachine(Machine):
 
 MACHINES: dict[str, Callable[[Path], Machine]] = {
     "rocks": RocksMachine,
-    "memory": lambda _: MemoryMachine(),
+    "faulty": lambda _: FaultyMachine(),
     "simulator": lambda _: SimulatedMachine(),
 }
 
@@ -182,9 +184,14 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]
     made.discard()
 
 
-@pytest.fixture
-def engine(machine: Machine) -> Engine:
-    return machine.engine
+@pytest.fixture(params=[*MACHINES, "memory"])
+def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
+    if request.param == "memory":
+        yield MemoryStore(tmp_path / "state", lambda _: True, limit_bytes=1 << 30, reserve_bytes=1)
+        return
+    made = MACHINES[request.param](tmp_path / "disk")
+    yield made.engine
+    made.discard()
 
 
 def _slice(engine: Engine, start: bytes = b"", end: bytes | None = None) -> list[bytes]:

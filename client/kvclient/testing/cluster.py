@@ -40,6 +40,7 @@ from kvclient.testing.files import (
     SYNC_DELAY,
     KitError,
     NodeFiles,
+    in_memory,
     make_folder,
 )
 from kvclient.testing.links import Links
@@ -77,6 +78,9 @@ class Cluster:
         newcomers: The number of spare nodes that `change` can add. Their ids follow the members'
             ids.
         is_secured: Whether the cluster requires TLS. Clients find the certificates automatically.
+        memory: Whether the nodes keep their data only in memory: up to 1 GiB each, unless
+            `settings` has `memory_store_bytes`. A restarted node is ready once it has refilled from
+            the other replicas, so start all stopped nodes in one call.
 
     Raises:
         ValueError: `nodes` is out of range.
@@ -93,13 +97,14 @@ class Cluster:
         environment: Mapping[str, str] | None = None,
         newcomers: int = 0,
         is_secured: bool = False,
+        memory: bool = False,
     ) -> None:
         if not 1 <= nodes <= NODES_MAX:
             raise ValueError(f"a test cluster must have 1 to {NODES_MAX} nodes, not {nodes}")
         everyone = tuple(f"n{number}" for number in range(1, nodes + newcomers + 1))
         self.ids, self.newcomers = everyone[:nodes], everyone[nodes:]
         self._given = directory
-        self._settings = settings
+        self._settings = in_memory(settings) if memory else settings
         self._has_links = links
         self._command = tuple(command or command_found())
         self._more = dict(environment or {})

@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import shutil
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -144,6 +146,15 @@ def make_folder(
     if newcomers:
         (directory / NEWCOMERS).write_text(_described(everyone, certs, settings))
     return nodes
+
+
+def in_memory(settings: str) -> str:
+    """Return additional text for cluster.toml, changed so that the nodes run in memory."""
+    if "memory_store_bytes" in tomllib.loads(settings).get("limits", {}):
+        return settings
+    table = f"[limits]\nmemory_store_bytes = {1 << 30}\n"
+    merged, found = re.subn(r"(?m)^\s*\[\s*limits\s*\]", table, settings)
+    return merged if found else f"{settings}\n{table}"
 
 
 def _described(nodes: Sequence[NodeFiles], certs: str, settings: str) -> str:

@@ -30,6 +30,11 @@ def _up(parser: Parser) -> None:
         "--base-port", type=integer("a port", 1, 64_000), metavar="P",
         help=f"node i of a new cluster gets port P+i-1 (default: {_BASE_PORT})",
     )  # fmt: skip
+    parser.add_argument(
+        "--memory", action="store_true",
+        help="create a cluster that keeps its data only in memory: up to 1 GiB per node, or "
+            "memory_store_bytes in cluster.toml",
+    )  # fmt: skip
     parser.add_argument("--detach", action="store_true", help="exit when all nodes are ready")
 
 

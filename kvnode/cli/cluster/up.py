@@ -32,6 +32,7 @@ from kvnode.runtime.settings.config import ClusterConfig
 from kvproto.tls import AUTHORITY_KEY
 
 _WATCH_S = 0.1
+_MEMORY_BYTES = 1 << 30
 
 
 def up(arguments: Arguments) -> int:
@@ -159,6 +160,8 @@ def _create_cluster(arguments: Arguments) -> LocalCluster:
         text = file.read_text() if port is None else None
         for warning in settings.warnings:
             print(f"kvnode: {file}: {warning}", file=sys.stderr)
+    if arguments.memory and not settings.limits.memory_store_bytes:
+        settings, text = _in_memory(settings), None
     try:
         # Check the ports before creating the cluster directory, whose cluster.toml would make them
         # permanent.
@@ -202,6 +205,12 @@ def _moved(settings: ClusterConfig, base_port: int) -> ClusterConfig:
     return replace(settings, nodes=nodes)
 
 
+def _in_memory(settings: ClusterConfig) -> ClusterConfig:
+    """Return the same cluster with its data in memory."""
+    size = settings.limits.memory_store_bytes or _MEMORY_BYTES
+    return replace(settings, limits=replace(settings.limits, memory_store_bytes=size))
+
+
 def _refuse_contradictions(cluster: LocalCluster, arguments: Arguments) -> None:
     have, where = len(cluster.nodes), arguments.data
     if arguments.nodes not in {None, have}:
@@ -215,8 +224,14 @@ def _refuse_contradictions(cluster: LocalCluster, arguments: Arguments) -> None:
             f"{where} holds a cluster whose first port is {first}, not {arguments.base_port}: "
             "omit --base-port, or choose another directory with --data"
         )
+    if arguments.memory and not cluster.settings.limits.memory_store_bytes:
+        raise CommandError(
+            f"{where} holds a cluster with durable data: omit --memory, or choose another "
+            "directory with --data"
+        )
     if arguments.config is not None:
-        if _loaded(arguments.config, arguments.base_port) != cluster.settings:
+        wanted = _loaded(arguments.config, arguments.base_port)
+        if (_in_memory(wanted) if arguments.memory else wanted) != cluster.settings:
             raise CommandError(
                 f"{where} holds a cluster whose settings differ from {arguments.config}: omit "
                 "--config, or choose another directory with --data"
@@ -235,7 +250,8 @@ def _is_like(file: Path, cluster: LocalCluster) -> bool:
     """Return whether a cluster has the settings in `file`, apart from the ports."""
     first = next(iter(cluster.nodes.values())).port
     with suppress(config.ConfigError):
-        return cluster.settings in (_loaded(file, None), _loaded(file, first))
+        filed = (_loaded(file, None), _loaded(file, first))
+        return cluster.settings in (*filed, *map(_in_memory, filed))
     return False
 
 
@@ -325,6 +341,8 @@ def _show_nodes(cluster: LocalCluster, pids: dict[str, int | None]) -> None:
     print()
     columns = ("node", "address", "metrics", "pid", "data and log")
     terminal.table(columns, rows, right="pid", spare="metrics,pid")
+    if cluster.settings.limits.memory_store_bytes:
+        print("\nThe data is only in memory, and is lost when the cluster stops.")
 
 
 def _from_here(path: Path) -> str:

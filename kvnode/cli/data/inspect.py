@@ -21,7 +21,7 @@ from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import decode_topology
-from kvnode.storage.data_directory import read_identity
+from kvnode.storage.data_directory import MEMORY_STATE, read_identity
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import Reader, ReadFailure
 from kvproto import kv_pb2
@@ -64,6 +64,8 @@ def _stopped(cluster: LocalCluster, name: str) -> LocalNode:
 def _stored(folder: Path, keyspace: str, name: bytes) -> tuple[StorageKey, bytes | None]:
     """Return the storage key and the stored bytes, which are None if there is no record."""
     read_identity(folder)
+    if (folder / MEMORY_STATE).exists():
+        raise CommandError(f"{folder} holds no records, because its node runs in memory")
     store = open_read_only(folder / "store")
     try:
         if (generation := _generation(store, keyspace)) is None:

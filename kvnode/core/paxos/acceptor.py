@@ -6,6 +6,8 @@ Invariants:
 - A promise or an acceptance is sent only once it is durable.
 - A member that may have lost a promise takes a new store id (data directory identity), and does not
   vote until the topology lists that id.
+- A member that has lost only its data takes the next store id. Its promises are intact, so it votes
+  under its earlier id until the topology lists the new one.
 - A member that was restored from a backup learns only from its peers that its data is outdated. A
   new process therefore gives its peers time to report this before it votes.
 """
@@ -26,9 +28,10 @@ The value is: u64 epoch | promised and accepted rounds | accepted topology.
 """
 VOTER = b"voter"
 """The key in Family.META under which the id of this data directory (its store id) is stored, as a
-u64. An absent key means id 0.
+u64. An absent key means id 0. After `Acceptor.renew`, a second u64 follows: the first id since
+which all promises were kept.
 
-A member may vote only while the topology lists this id for that member.
+A member may vote only while the topology lists an id in that range for that member.
 """
 _HEAD = struct.Struct("<QQQQQ")
 _STORE_ID = struct.Struct("<Q")
@@ -44,6 +47,7 @@ class Acceptor:
     __slots__ = (
         "_accepted",
         "_epoch",
+        "_first_id",
         "_promised",
         "_topology",
         "is_meeting",
@@ -54,9 +58,9 @@ class Acceptor:
     def __init__(self) -> None:
         """Create an acceptor that has never promised or accepted anything."""
         self.store_id = 0
-        """The id of this member's data directory (its store id). The member may vote only while the
-        topology lists this id for it.
-        """
+        """The id of this member's data directory (its store id)."""
+        self._first_id = 0
+        """This acceptor has all promises that were made under the ids from here to `store_id`."""
         self._epoch = 0
         self._promised = self._accepted = NO_ROUND
         self._topology = b""
@@ -80,7 +84,8 @@ class Acceptor:
         startup.
         """
         if store_id is not None:
-            (self.store_id,) = _STORE_ID.unpack(store_id)
+            (self.store_id,) = _STORE_ID.unpack_from(store_id)
+            (self._first_id,) = _STORE_ID.unpack(store_id[-_STORE_ID.size :])
         if ballot is not None:
             self._epoch, *rounds = _HEAD.unpack_from(ballot)
             self._promised, self._accepted = Round(*rounds[:2]), Round(*rounds[2:])
@@ -98,10 +103,26 @@ class Acceptor:
 
         The member does not vote until the topology lists the new id for it.
         """
-        self.store_id = store_id
+        self.store_id = self._first_id = store_id
         self._epoch = 0
         batch.put(Family.META, VOTER, _STORE_ID.pack(store_id))
         batch.delete(Family.META, BALLOT)
+
+    def renew(self, batch: WriteBatch) -> None:
+        """Take the next store id, because the store has lost its data but not these promises."""
+        self.store_id += 1
+        batch.put(
+            Family.META, VOTER, b"".join(map(_STORE_ID.pack, (self.store_id, self._first_id)))
+        )
+
+    def voting_id(self, topology: Topology, number: int) -> int:
+        """Return the id that the topology lists for member `number` if this acceptor has that id's
+        promises, and otherwise `store_id`.
+        """
+        member = topology.by_number(number)
+        if member is not None and self._first_id <= member.voter <= self.store_id:
+            return member.voter
+        return self.store_id
 
     def on_ballot(
         self, ballot: Ballot, topology: Topology, number: int, batch: WriteBatch
@@ -114,8 +135,8 @@ class Acceptor:
             number: This member's number.
             batch: The write batch of this turn.
         """
-        member = topology.by_number(number)
-        if member is None or member.voter != self.store_id or ballot.epoch != topology.epoch:
+        member, voter = topology.by_number(number), self.voting_id(topology, number)
+        if member is None or member.voter != voter or ballot.epoch != topology.epoch:
             # Ignore the ballot. If the sender's topology is older, the sender receives the newer
             # one with the next message from this node.
             return None
@@ -123,7 +144,7 @@ class Acceptor:
             self._epoch, self._topology = topology.epoch, b""
             self._promised = self._accepted = NO_ROUND
         if ballot.round < self._promised:
-            return Ballot(BallotKind.DECLINED, ballot.epoch, self._promised, self.store_id)
+            return Ballot(BallotKind.DECLINED, ballot.epoch, self._promised, voter)
         self._promised = ballot.round
         kind = BallotKind.PROMISED
         if ballot.kind is BallotKind.ACCEPT:
@@ -132,7 +153,5 @@ class Acceptor:
         head = _HEAD.pack(self._epoch, *self._promised, *self._accepted)
         batch.put(Family.META, BALLOT, head + self._topology)
         if kind is BallotKind.ACCEPTED:
-            return Ballot(kind, ballot.epoch, ballot.round, self.store_id)
-        return Ballot(
-            kind, ballot.epoch, ballot.round, self.store_id, self._accepted, self._topology
-        )
+            return Ballot(kind, ballot.epoch, ballot.round, voter)
+        return Ballot(kind, ballot.epoch, ballot.round, voter, self._accepted, self._topology)

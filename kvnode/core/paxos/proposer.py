@@ -188,6 +188,11 @@ class Proposer:
         self.recovery.decided = None
         return decided
 
+    @property
+    def voting_id(self) -> int:
+        """The store id under which this member votes, and which it reports to the others."""
+        return self.voter.voting_id(self._topology, self._number)
+
     def on_store_id(self, node: NodeNumber, store_id: int) -> None:
         """Record the store id (data directory identity) that a member has reported."""
         self._store_ids[node] = store_id
@@ -455,7 +460,7 @@ class Proposer:
 
     @property
     def _known_store_ids(self) -> dict[NodeNumber, int]:
-        return self._store_ids | {self._number: self.voter.store_id}
+        return self._store_ids | {self._number: self.voting_id}
 
     @property
     def _voters(self) -> Sequence[Member]:

@@ -101,7 +101,7 @@ class QuorumRecovery:
         if self._generation != generation:
             self._generation, self._value = generation, b""
             self._promised = self._accepted = NO_ROUND
-        ballot = ballot._replace(voter=self._voter.store_id)
+        ballot = ballot._replace(voter=self._voter.voting_id(topology, self._number))
         if ballot.round < self._promised:
             return ballot._replace(kind=BallotKind.DECLINED, round=self._promised, topology=b"")
         self._promised, kind = ballot.round, BallotKind.PROMISED

@@ -190,7 +190,7 @@ class Rebalancer(Service):
             proven,
             *self.disk_usage(),
             keeps=self._keeps(),
-            voter=self._proposer.voter.store_id,
+            voter=self._proposer.voting_id,
         )
         status = self._with_journal(status, now)
         self._statuses[self._number] = status

@@ -106,6 +106,14 @@ class UnprovenPartitions:
             self._is_missed = any(self._number in owners[each] for each in self._unproven)
         return self._is_missed
 
+    @property
+    def is_refilled(self) -> bool:
+        """Whether this node counts in all reads and conditional writes of the partitions that it
+        serves, so that another replica may lose its data.
+        """
+        lists = enumerate(self._topology.owner_numbers)
+        return all(self.is_fit(Partition(each)) for each, owners in lists if self._number in owners)
+
     def has_all(self, partition: Partition) -> bool:
         """Return whether this node has caught up on a partition, and has also completed the
         anti-entropy comparisons required by a pending change of a keyspace's n, r or w.

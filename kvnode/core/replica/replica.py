@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, assert_never
 
@@ -116,8 +117,8 @@ class Replica(RecordStore):
     """Applies clients' writes to this node's records, and serves other nodes' reads and writes."""
 
     __slots__ = (
-        "_issuer", "_partition_shift", "clock", "early", "has_reserve", "narrow", "number",
-        "peer_levels", "refuses", "topology",
+        "_issuer", "_partition_shift", "clock", "early", "has_repair_space", "has_reserve",
+        "narrow", "number", "peer_levels", "refuses", "topology",
     )  # fmt: skip
 
     def __init__(
@@ -150,6 +151,10 @@ class Replica(RecordStore):
         self._issuer = DotIssuer(actor)
         self.refuses: Status | None = None
         """The status with which writes are refused because the disk is full, or None."""
+        self.has_repair_space: Callable[[], bool] = lambda: False
+        """Returns whether repairs may use the reserved space, which by default they may not. A
+        store in memory allows it, because it must be able to refill from peers that are full.
+        """
         self.has_reserve = True
         """Whether the disk's reserved space is still free. On a full disk, only deletes may use
         it.
@@ -215,6 +220,12 @@ class Replica(RecordStore):
         """
         passes = is_delete and self.has_reserve and self.refuses is Status.REFUSED_FULL
         return None if passes else self.refuses
+
+    def repair_refusal(self, *, is_delete: bool) -> Status | None:
+        """Return the same as `refusal`, for a record that another replica has already stored."""
+        if self.refuses is None or self.has_repair_space():
+            return None
+        return self.refusal(is_delete=is_delete)
 
     # ---- as the coordinator --------------------------------------------------------------
 
@@ -414,7 +425,7 @@ class Replica(RecordStore):
         """
         if request.kind is not WriteKind.WRITE:
             # A record without live versions frees space, as a delete does.
-            return self.refusal(is_delete=all(each.is_tombstone for each in theirs.versions))
+            return self.repair_refusal(is_delete=all(each.is_tombstone for each in theirs.versions))
         if request.version >= len(theirs.versions):
             raise DamagedRecord(
                 "a replicated write is malformed: it refers to a version that is not in its record"

@@ -23,7 +23,7 @@ def store_streamed(replica: Replica, key: StorageKey, record: Encoded) -> bool:
     if version is None or is_proposal(version.extension) or not replica.is_new(key, version.dot):
         merge = ReplicaWrite(0, key, record, Instant(0), WriteKind.REPAIR, 0)
         return replica.on_write(merge, Instant(0)).status is not Status.REFUSED_FULL
-    if replica.refusal(is_delete=version.is_tombstone) is not None:
+    if replica.repair_refusal(is_delete=version.is_tombstone) is not None:
         return False
     replica.commit(key, record, is_copy=True)
     replica.clock.observe(version.timestamp, replica.wall_ms)

@@ -164,7 +164,7 @@ def _parameters(session: Session) -> Mapping[str, object]:
     periodic = "everysec" if limits.periodic_sync_ms <= 1_000 else "no"
     return {
         "appendfsync": periodic if is_periodic else "always",
-        "appendonly": "yes",
+        "appendonly": "no" if limits.memory_store_bytes else "yes",
         "client-query-buffer-limit": limits.client_bytes,
         "cluster-enabled": "no",
         "databases": 16,

@@ -22,10 +22,11 @@ from kvnode.runtime.load import busy_seconds
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.pump import Pump
 from kvnode.storage.engine import RocksEngine
+from kvnode.storage.memory_store import MemoryStore
 
 
 def node_metrics(
-    node: Node, pump: Pump, links: Links, clients: ClientService, engine: RocksEngine
+    node: Node, pump: Pump, links: Links, clients: ClientService, engine: RocksEngine | MemoryStore
 ) -> Iterable[Metric]:
     """Yield the metrics of the node's components."""
     yield (
@@ -105,11 +106,11 @@ def node_metrics(
         readers.read,
     )
     yield "gauge", "records", "Records stored on this node.", node.replica.trees.census.records
-    yield "gauge", "store_bytes", "Size of the store on disk in bytes.", engine.size_bytes()
+    yield "gauge", "store_bytes", "Bytes of the store, on disk or in memory.", engine.size_bytes()
     yield (
         "gauge",
         "disk_free_bytes",
-        ("Free bytes on the disk that holds the store."),
+        ("Free bytes on the store's disk, or within memory_store_bytes."),
         engine.free_bytes,
     )
     yield "counter", "busy_seconds", "Seconds that the node's main thread was busy.", busy_seconds()

@@ -705,6 +705,11 @@ class NodeIdentity:
             log.error("alarm apart why=%s", self.why_isolated)
 
 
+def is_identity_key(key: bytes) -> bool:
+    """Return whether a key of Family.META holds a part of a `NodeIdentity`."""
+    return key in (_OWN_START, TOPOLOGY, LEVELS) or key.startswith(_PEER_START)
+
+
 def known_peers(engine: Engine) -> dict[str, Incarnation]:
     """Return the newest recorded run (incarnation) of every peer that this node has connected
     to.

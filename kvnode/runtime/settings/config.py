@@ -65,6 +65,7 @@ _HEADING_EPOCH = re.compile(r"^# Cluster .* agreed on it \(epoch (\d{1,20})\)", 
 DEFAULT_KEYSPACE: Final = "default"
 DEFAULT_PORT: Final = 7_001
 DEFAULT_NODES: Final = 5
+MEMORY_STORE_BYTES_MIN: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -351,6 +352,9 @@ def _limits(source: Source) -> Limits:
                 f"{times * limits[smaller]} ({rule}): {otherwise}"
             )
             raise source.error(text, path, larger if larger in given else smaller)
+    if 0 < (memory := limits["memory_store_bytes"]) < MEMORY_STORE_BYTES_MIN:
+        text = f"memory_store_bytes is {memory}, and must be 0 or at least {MEMORY_STORE_BYTES_MIN}"
+        raise source.error(f"[limits]: {text}", path, "memory_store_bytes")
     return Limits(**limits)
 
 

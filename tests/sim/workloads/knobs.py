@@ -110,7 +110,7 @@ reads and writes during conflict resolution.
 """
 
 _MODULES = (
-    "kvnode.core.", "kvnode.runtime.pump", "kvproto.counter_writers", "tests.support.fakes.spaces",
+    "kvnode.core.", "kvnode.runtime.pump", "kvproto.counter_writers", "kvnode.storage.memory",
     "tests.sim.",
 )  # fmt: skip
 

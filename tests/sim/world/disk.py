@@ -27,6 +27,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.batch import Change, Family, Range, WriteBatch
+from kvnode.storage.memory import MemoryEngine, Space
 from kvnode.storage.port import (
     Position,
     StorageDamaged,
@@ -35,8 +36,7 @@ from kvnode.storage.port import (
     check_changes,
 )
 from kvnode.storage.wal_tail import SequenceRange, find_hole
-from tests.support.fakes.fake_engine import FakeEngine
-from tests.support.fakes.spaces import Space, Spaces
+from tests.support.fakes.spaces import Spaces
 
 PAGE_BYTES = 512
 """The unit that a disk writes or loses."""
@@ -70,12 +70,14 @@ class _Logged(NamedTuple):
     undo: list[Change]
 
 
-class Disk(FakeEngine):
+class Disk(MemoryEngine):
     """A storage engine (kvnode.storage.port) whose contents survive restarts of its node."""
+
+    spaces: Spaces
 
     def __init__(self) -> None:
         """Create an empty disk."""
-        super().__init__()
+        super().__init__(Spaces())
         self.sync_us = 3_000
         """How long a flush takes."""
         self.noise_us = 0
@@ -124,6 +126,10 @@ class Disk(FakeEngine):
         """Return the keys whose records miss the cache; see the port."""
         super().cold(family, keys)
         return [] if self.is_cold is None else [key for key in keys if self.is_cold()]
+
+    def open_read_only(self) -> None:
+        """Allow reads of a closed store, as `kvnode.storage.engine.open_read_only` does."""
+        self._is_readable = True
 
     def scan_readable(
         self, family: Family, start: bytes, end: bytes | None, limit: int

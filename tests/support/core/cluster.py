@@ -58,7 +58,7 @@ from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
 from tests.support.core.host import LIMITS, Host
 from tests.support.core.peer_frames import check_sendable
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core import builders
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS
 
@@ -336,7 +336,7 @@ class Cluster:
         self.stop(number)
         host = self[number]
         if is_wiped:
-            host.engine = MemoryEngine()
+            host.engine = FaultyEngine()
         host.start(host.node.topology, host.replica.actor + 100)
         if is_wiped:
             with host.editing(wall_ms=self.wall_ms) as replica:

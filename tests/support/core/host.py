@@ -23,9 +23,9 @@ from kvnode.core.versions.record import decode
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
+from kvnode.storage.memory import Space
 from kvnode.storage.port import ReadFailure, StorageDamaged
-from tests.support.fakes.memory_engine import MemoryEngine
-from tests.support.fakes.spaces import Space
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import CLUSTER_KEY, KEY, NOW, WALL_MS
 
 LIMITS = Limits()
@@ -50,7 +50,7 @@ class Host:
     ) -> None:
         self.number = number
         self.limits = limits
-        self.engine = MemoryEngine()
+        self.engine = FaultyEngine()
         self._job_failures = job_failures or {}
         self.start(topology, actor)
 

@@ -1,7 +1,6 @@
-"""Sorted in-memory maps, one for each column family, on which the fake engines are built.
+"""The memory engine's sorted maps, with unreadable keys and undo for the tests.
 
-This module implements reads, scans and batches. Durability and crashes are left to the engines
-(tests.support.fakes.memory_engine, and the simulator's disk).
+Crashes are left to the engines (tests.support.fakes.faulty_engine, and the simulator's disk).
 
 Every call checks the preconditions of kvnode.storage.port. Tests that keep their data in a
 dictionary answer scans with `answer_scan`, so that there is only one fake of a scan.
@@ -16,106 +15,75 @@ A change costs O(log n), and a scan O(log n + pairs).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeAlias
-
-from sortedcontainers import SortedDict
+from typing import Any
 
 from kvnode.core.batch import Change, Family, Range
-from kvnode.core.constants import SCAN_BYTES
 from kvnode.core.messages import Scan
+from kvnode.storage.memory import SortedSpaces, Space
 from kvnode.storage.port import (
     Found,
     ReadFailure,
     StorageDamaged,
-    check_changes,
-    check_keys,
-    check_scan,
 )
 
-Space: TypeAlias = "SortedDict[bytes, bytes]"
 
-
-class Spaces:
+class Spaces(SortedSpaces):
     """The stored data, and the keys that are marked unreadable."""
 
-    __slots__ = ("families", "unreadable")
+    __slots__ = ("unreadable",)
 
     def __init__(self, families: Iterable[Space] = ()) -> None:
         """Start empty, or with these families: one for each `Family`, in order."""
-        self.families: list[Space] = list(families) or [SortedDict() for _ in Family]
+        super().__init__()
+        self.families = list(families) or self.families
         self.unreadable: dict[tuple[Family, bytes], str] = {}
         """The error for each key that fails in reads and scans until it is written again."""
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
         """Return what is stored under each key. See kvnode.storage.port."""
-        check_keys(keys)
-        get, bad = self.families[family].get, self.unreadable
-        if not bad:
-            return [get(key) for key in keys]
-        return [ReadFailure(bad[family, key]) if (family, key) in bad else get(key) for key in keys]
+        found, bad = super().multi_get(family, keys), self.unreadable
+        for at, key in enumerate(keys if bad else ()):
+            if (family, key) in bad:
+                found[at] = ReadFailure(bad[family, key])
+        return found
 
     def scan(
-        self,
-        family: Family,
-        start: bytes,
-        end: bytes | None,
-        limit: int,
-        *,
-        is_reverse: bool = False,
-        keyspace: bytes = b"",
+        self, family: Family, start: bytes, end: bytes | None, limit: int, **options: Any
     ) -> tuple[list[tuple[bytes, bytes]], StorageDamaged | None]:
-        """Return the pairs before the first unreadable key, and that key's error if there is one.
-
-        With a `keyspace` it leaves out about half of the other keyspaces' records, chosen by their
-        token, so that callers meet both behaviours that the port allows.
-        """
-        check_scan(start, end, limit)
-        values, bad = self.families[family], self.unreadable
-        pairs: list[tuple[bytes, bytes]] = []
-        size = 0
-        for key in values.irange(start, end, inclusive=(True, False), reverse=is_reverse):
-            if len(pairs) == limit or size >= SCAN_BYTES:
-                break
-            if keyspace and not key.startswith(keyspace + b"\x00", 8) and sum(key[:8]) % 2:
-                continue
-            if bad and (family, key) in bad:
-                return pairs, StorageDamaged(bad[family, key])
-            pairs.append((key, values[key]))
-            size += len(key) + len(values[key])
+        """Return the pairs before the first unreadable key, and that key's error, if any."""
+        pairs, bad = super().page(family, start, end, limit, **options), self.unreadable
+        for at, (key, _) in enumerate(pairs if bad else ()):
+            if (family, key) in bad:
+                return pairs[:at], StorageDamaged(bad[family, key])
         return pairs, None
 
-    def answer(self, scan: Scan) -> list[tuple[bytes, bytes]]:
-        """Return the result of a scan that the core requested. Raises: StorageDamaged."""
-        pairs, error = self.scan(
-            scan.family,
-            scan.start,
-            scan.end,
-            scan.limit,
-            is_reverse=scan.is_reverse,
-            keyspace=scan.keyspace,
-        )
+    def page(self, *arguments: Any, **options: Any) -> list[tuple[bytes, bytes]]:
+        """Return the pairs of `scan`, or raise its error."""
+        pairs, error = self.scan(*arguments, **options)
         if error is not None:
             raise error
         return pairs
 
+    def answer(self, scan: Scan) -> list[tuple[bytes, bytes]]:
+        """Return the result of a scan that the core requested. Raises: StorageDamaged."""
+        bounds = (scan.family, scan.start, scan.end, scan.limit)
+        return self.page(*bounds, is_reverse=scan.is_reverse, keyspace=scan.keyspace)
+
+    def _select(self, keys: Iterable[bytes], keyspace: bytes) -> Iterable[bytes]:
+        """Leave out about half of the other keyspaces' records, chosen by their token, so that
+        callers meet both behaviours that the port allows.
+        """
+        if not keyspace:
+            return keys
+        return (
+            key for key in keys if key.startswith(keyspace + b"\x00", 8) or not sum(key[:8]) % 2
+        )
+
     def apply(self, changes: Sequence[Change], ranges: Sequence[Range] = ()) -> list[Change]:
         """Delete `ranges`, then apply `changes`. Return the undo list for `take_back`."""
-        check_changes(changes, ranges)
-        before: list[Change] = []
-        for family, start, end in ranges:
-            values = self.families[family]
-            for key in list(values.irange(start, end, inclusive=(True, False))):
-                before.append((family, key, values.pop(key)))
-                self.unreadable.pop((family, key), None)
-        for family, key, value in changes:
-            values = self.families[family]
-            before.append((family, key, values.get(key)))
-            if value is None:
-                values.pop(key, None)
-            else:
-                values[key] = value
-            if self.unreadable:
-                self.unreadable.pop((family, key), None)
+        before = super().apply(changes, ranges)
+        for family, key, _ in before if self.unreadable else ():
+            self.unreadable.pop((family, key), None)
         return before
 
     def take_back(self, before: Sequence[Change]) -> None:
@@ -125,10 +93,6 @@ class Spaces:
                 self.families[family].pop(key, None)
             else:
                 self.families[family][key] = value
-
-    def count(self) -> int:
-        """Return how many records there are."""
-        return len(self.families[Family.RECORDS])
 
     def size_bytes(self) -> int:
         """Return how many bytes the keys and values have. Cost: O(n)."""

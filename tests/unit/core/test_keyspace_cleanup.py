@@ -21,7 +21,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.storage.port import scan_all
 from tests.support.core.services import registry, tick
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import (
     NOW,
     WALL_MS,
@@ -47,7 +47,7 @@ class Store:
     """A node's store, which survives restarts."""
 
     def __init__(self, *, at: Topology = MADE) -> None:
-        self.engine = MemoryEngine()
+        self.engine = FaultyEngine()
         self.now = NOW
         self.is_busy = False
         self.scans = 0

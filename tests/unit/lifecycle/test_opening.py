@@ -25,7 +25,7 @@ from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import REBUILDS_MAX, old_store, rebuild
 from kvnode.storage.rocks import Tuning
 from kvproto import peer_pb2
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.stores import flip_bit, newest
 from tests.unit.core.builders import topology
 
@@ -76,7 +76,7 @@ def _cluster_id(tmp_path: Path) -> str:
 
 
 def test_unreadable_topology_is_damage_and_not_replaced_by_the_file() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     assert _known_topology(engine, topology()) == topology()
     engine.spaces.unreadable[Family.META, b"topology"] = "Corruption: injected"
     with pytest.raises(StorageDamaged, match="the topology cannot be read"):
@@ -174,7 +174,7 @@ def test_removed_node_refuses_to_start_with_the_reason(tmp_path: Path) -> None:
 
 def test_stored_partition_assignment_takes_precedence() -> None:
     """A later version of kvnode may compute a different assignment."""
-    engine, born = MemoryEngine(), topology(5)
+    engine, born = FaultyEngine(), topology(5)
     row, *others = born.owner_numbers
     before = replace(born, owner_numbers=((*row[1:], row[0]), *others))
     assert _known_topology(engine, before) == before

@@ -17,7 +17,7 @@ from kvnode.core.versions.paxos_note import NO_BALLOT, make_ballot
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import CLUSTER_KEY, topology
 
 P = Partition(3)
@@ -26,7 +26,7 @@ MARKS = Marks(make_ballot(2, 5, 9), make_ballot(2, 4, 9), 77)
 
 
 def used_store():
-    engine, batch = MemoryEngine(), WriteBatch()
+    engine, batch = FaultyEngine(), WriteBatch()
     batch.put(Family.META, TOPOLOGY, encode_topology(ENABLED).SerializeToString())
     batch.put(Family.META, marks_key(P), MARKS.encode())
     engine.write(batch)

@@ -13,7 +13,7 @@ from kvnode.lifecycle.store_completeness import judge, note_failed_sync, this_bo
 from kvnode.storage.damage import known_damage, note_damage
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.port import scan_all
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import DEFAULT, PERIODIC, topology
 
 
@@ -23,7 +23,7 @@ class Store:
 
     folder: DataDirectory
     boot_id: Path
-    engine: MemoryEngine = field(default_factory=MemoryEngine)
+    engine: FaultyEngine = field(default_factory=FaultyEngine)
 
     def open(self, *, clean: bool, boot: str = "one", periodic: bool = True) -> bool:
         self.boot_id.write_text(boot)

@@ -13,10 +13,10 @@ from kvnode.core.batch import Family
 from kvnode.core.constants import WARM_KEY_BYTES_MAX, WARM_KEYS, WARM_STEP
 from kvnode.lifecycle.warm_start import WarmStart
 from kvnode.storage.port import OnRead
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 
 
-class Noting(MemoryEngine):
+class Noting(FaultyEngine):
     """An engine that records which keys are preloaded."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Noting(MemoryEngine):
 
 def lived(folder: Path, *wanted: list[bytes]) -> None:
     """Simulate a run whose turns read these keys, followed by a clean stop."""
-    warm_start = WarmStart(folder, MemoryEngine(), on_crash=unexpected)
+    warm_start = WarmStart(folder, FaultyEngine(), on_crash=unexpected)
     for keys in wanted:
         warm_start.note(keys)
     warm_start.close()

@@ -34,7 +34,7 @@ from kvnode.runtime.tracing import Tracing
 from kvnode.storage.port import Position
 from kvproto import peer_pb2
 from kvproto.traces import Trace, extract
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.processes.nodes import free_base
 from tests.unit.core.builders import CLUSTER_KEY, NOW, topology
 
@@ -93,7 +93,7 @@ class Driven:
 
     def __init__(self, cluster: Topology | None = None, **limits: Any) -> None:
         self.node = node(cluster, **limits)
-        self.engine = MemoryEngine()
+        self.engine = FaultyEngine()
         self.post = FakePost()
         self.syncs: list[Position] = []
         self.later: list[Position] = []

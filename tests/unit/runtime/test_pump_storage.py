@@ -27,7 +27,7 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.runtime.pump import now_us
 from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenced, StorageFull
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import KEY, get
 from tests.unit.runtime.builders import Driven, turns
 from tests.unit.runtime.pump_events import ALONE, SESSION, alone, broken, read, soon, write
@@ -304,7 +304,7 @@ async def test_large_values_are_hashed_and_copied_on_reader_threads(
 class SlowDisk:
     """Makes one key miss the cache, and blocks its disk read until `may_read` is set."""
 
-    def __init__(self, engine: MemoryEngine, key: bytes) -> None:
+    def __init__(self, engine: FaultyEngine, key: bytes) -> None:
         self.may_read = threading.Event()
         self.forgets = False
         """Whether the record is evicted again as soon as it has been read."""

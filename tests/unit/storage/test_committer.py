@@ -13,14 +13,14 @@ import pytest
 from kvnode.storage import committer as committer_module
 from kvnode.storage.committer import Committer
 from kvnode.storage.port import Position, StorageFenced
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.stores import put, wait_until
 
 TIMEOUT_S = 30.0
 FOREVER_S = 3_600.0
 
 
-class GatedEngine(MemoryEngine):
+class GatedEngine(FaultyEngine):
     """An engine whose flush fixes its position and then blocks until `gate` is set."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ def reports() -> Reports:
 
 @contextmanager
 def _running(
-    engine: MemoryEngine, reports: Reports, *, periodic_s: float = FOREVER_S
+    engine: FaultyEngine, reports: Reports, *, periodic_s: float = FOREVER_S
 ) -> Iterator[Committer]:
     committer = Committer(
         engine, reports.positions.put, reports.failures.put, periodic_s=periodic_s
@@ -111,7 +111,7 @@ def test_request_for_a_durable_position_causes_no_flush(
 
 
 def test_no_request_is_missed_under_concurrency(reports: Reports) -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     with _running(engine, reports) as committer:
         for number in range(1, 2_001):
             committer.request(put(engine, (b"k", b"v")))
@@ -133,7 +133,7 @@ def test_periodic_request_is_served_by_an_earlier_immediate_flush(
 
 
 def test_periodic_request_is_served_when_the_period_ends(reports: Reports) -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     with _running(engine, reports, periodic_s=0.001) as committer:
         for number in range(1, 101):
             committer.request_later(put(engine, (b"a", b"1")))
@@ -185,7 +185,7 @@ def test_no_position_is_reported_after_a_failure(engine: GatedEngine, reports: R
 
 
 def test_tidy_runs_after_a_flush_has_been_reported(reports: Reports) -> None:
-    engine, tidied = MemoryEngine(), SimpleQueue[bool]()
+    engine, tidied = FaultyEngine(), SimpleQueue[bool]()
     engine.tidy = lambda: tidied.put(not reports.positions.empty())  # type: ignore[method-assign]
     with _running(engine, reports) as committer:
         committer.request(put(engine, (b"a", b"1")))
@@ -195,7 +195,7 @@ def test_tidy_runs_after_a_flush_has_been_reported(reports: Reports) -> None:
 
 def test_tidy_runs_on_an_idle_store(reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvnode.storage.committer._TIDY_S", 0.0)
-    engine, tidied = MemoryEngine(), SimpleQueue[bool]()
+    engine, tidied = FaultyEngine(), SimpleQueue[bool]()
     engine.tidy = lambda: tidied.put(reports.positions.empty())  # type: ignore[method-assign]
     with _running(engine, reports):
         assert tidied.get(timeout=TIMEOUT_S)
@@ -225,7 +225,7 @@ def test_a_closed_committer_leaves_no_thread(engine: GatedEngine, reports: Repor
 def test_tidy_is_skipped_after_flushes_that_follow_each_other_closely(
     reports: Reports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    engine, tidied = MemoryEngine(), []
+    engine, tidied = FaultyEngine(), []
     # The committer's clock advances by 4 ms with each flush.
     clock = SimpleNamespace(monotonic=lambda: 0.004 * engine.durable)
     monkeypatch.setattr(committer_module, "time", clock)

@@ -6,13 +6,13 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.storage.port import StorageFull, StorageStalled
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.stores import put
 
 
 @pytest.mark.parametrize("keep", [0, 1, 2, 3])
 def test_a_crash_keeps_a_prefix_of_the_unflushed_writes(keep: int) -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     for number in range(3):
         put(engine, (b"%d" % number, b"v"), (b"same", b"%d" % number))
     engine.crash(keep=keep)
@@ -22,7 +22,7 @@ def test_a_crash_keeps_a_prefix_of_the_unflushed_writes(keep: int) -> None:
 
 
 def test_a_refused_write_leaves_no_trace() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     engine.faults.is_stalled = True
     with pytest.raises(StorageStalled):
         put(engine, (b"a", b"1"))

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.core.batch import Change, Family
 from kvnode.storage.port import ReadFailure, StorageDamaged
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.spaces import Spaces
 
 RECORDS, META = Family.RECORDS, Family.META
@@ -34,7 +34,7 @@ def test_unreadable_key_fails_only_its_own_read_and_ends_a_scan() -> None:
 
 
 def test_engine_scan_raises_at_an_unreadable_key() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     engine.spaces = spaces()
     engine.spaces.unreadable[RECORDS, b"b"] = BAD
     with pytest.raises(StorageDamaged, match=BAD):

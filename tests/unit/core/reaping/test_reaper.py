@@ -24,7 +24,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.support.core.services import tick
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -53,7 +53,7 @@ class Grave:
         services = Registry(self.replica.request_ids)
         self.reaping = Reaper(services, self.replica, Holdings.of(self.replica), LIMITS)
         self.partition = self.replica.trees.partition_of(KEY)
-        self.engine = MemoryEngine()
+        self.engine = FaultyEngine()
         self.hold(KEY, held)
         self.wall_ms = WALL_MS
         self.now = NOW

@@ -28,7 +28,7 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.resolve import is_open
 from kvnode.storage.port import scan_all
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import (
     KEY,
     WALL_MS,
@@ -242,7 +242,7 @@ def moved(epoch: int, *, to: int = 1) -> Topology:
     return replace(TOPOLOGY, epoch=epoch, terms=(OwnerTerm(partition, to, epoch),))
 
 
-def reopened(engine: MemoryEngine, followed: Topology) -> RecordStore:
+def reopened(engine: FaultyEngine, followed: Topology) -> RecordStore:
     """Simulate a restart with the topology that the node last applied."""
     node_clock, proofs = NodeClock(), UnprovenPartitions(1, followed)
     node_clock.load(scan_all(engine, Family.FLOORS))
@@ -261,7 +261,7 @@ def reopened(engine: MemoryEngine, followed: Topology) -> RecordStore:
 
 
 def test_replica_in_a_new_term_is_unproven_but_keeps_its_records() -> None:
-    each, engine = shelf(), MemoryEngine()
+    each, engine = shelf(), FaultyEngine()
     partition = each.trees.partition_of(KEY)
     each.begin({KEY: None}, frozenset(), WALL_MS)
     each.store(KEY, ALIVE, was_open=False)
@@ -285,7 +285,7 @@ def test_replica_in_a_new_term_is_unproven_but_keeps_its_records() -> None:
 
 
 def test_new_term_is_detected_after_a_crash_before_it_was_stored() -> None:
-    each, engine = shelf(), MemoryEngine()
+    each, engine = shelf(), FaultyEngine()
     partition = each.trees.partition_of(KEY)
     each.begin({KEY: None}, frozenset(), WALL_MS)
     each.node_clock.add(partition, dot("a1"))
@@ -298,7 +298,7 @@ def test_new_term_is_detected_after_a_crash_before_it_was_stored() -> None:
 # ---- dropped partitions --------------------------------------------------------------------------
 
 
-def stored(engine: MemoryEngine) -> dict[str, int]:
+def stored(engine: FaultyEngine) -> dict[str, int]:
     """Return the number of entries in each column family that holds per-record data."""
     return {each.name: len([*scan_all(engine, each)]) for each in OF_RECORDS}
 
@@ -310,7 +310,7 @@ OTHER = next(key for key in KEYS if partition_of_key(key, 4) != partition_of_key
 
 
 def test_clearing_a_partition_removes_all_its_data_but_keeps_later_writes() -> None:
-    each, engine = shelf(), MemoryEngine()
+    each, engine = shelf(), FaultyEngine()
     partition = each.trees.partition_of(KEY)
     twins = record(version("a1"), version("b1"))
     each.begin({KEY: None, OTHER: None, BESIDE: None}, frozenset(), WALL_MS)
@@ -348,7 +348,7 @@ def test_unreadable_record_is_absent_after_its_partition_is_cleared() -> None:
 
 
 def test_gaining_a_keyspace_resets_the_node_clock_but_keeps_the_partition_proven() -> None:
-    each, engine = shelf(), MemoryEngine()
+    each, engine = shelf(), FaultyEngine()
     one = Keyspace(name="one", n=1, r=1, w=1)
     grows = replace(one, other=ReplicationSettings(3, 2, 2), stage=TransferStage.FILLING, since=7)
     before = replace(TOPOLOGY, keyspaces=(*TOPOLOGY.keyspaces, one))

@@ -20,8 +20,8 @@ from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.pump import Pump
 from kvnode.storage.port import Position
 from kvproto import kv_pb2
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.grpc_context import Aborted, FakeContext
-from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
     WALL_MS,
     cart,
@@ -39,7 +39,7 @@ class Store:
     """An in-memory store with helpers to create and list conflicts."""
 
     def __init__(self, **limits: Any) -> None:
-        self.engine = MemoryEngine()
+        self.engine = FaultyEngine()
         self.node: Node = node(**limits)
         self.pump: Pump | None = None
         self.conflicts = Conflicts(

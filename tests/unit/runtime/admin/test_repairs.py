@@ -25,8 +25,8 @@ from kvproto import kv_pb2
 from kvproto.counter_writers import first_writer_id
 from kvproto.typed_keys import KeyType
 from tests.support.core.services import tick
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.grpc_context import Aborted
-from tests.support.fakes.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, tombstone, topology, version
 from tests.unit.runtime.admin.builders import ask, keep
 from tests.unit.runtime.builders import node, validator
@@ -39,7 +39,7 @@ class Desk:
 
     def __init__(self, served: Node | None = None) -> None:
         self.node = served or node()
-        self.engine = MemoryEngine()
+        self.engine = FaultyEngine()
         self.wakes = 0
         known = validator(self.node.topology)
         care = ConvergenceCalls(self.node, known, node_id="n1")

@@ -9,7 +9,7 @@ from kvnode.core.messages import ClientOps, Event, PeerUp, SessionId
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import get
 from tests.unit.runtime.builders import turns
 
@@ -33,7 +33,7 @@ class Bench(ColdReads):
     """Six records, some of which are on a slow disk."""
 
     def __init__(self, *, cold: int = 0) -> None:
-        engine = MemoryEngine()
+        engine = FaultyEngine()
         engine.faults.cold.update(KEYS[:cold])
         self.heard: list[Event] = []
         super().__init__(engine, plan, LoopClock(), submit=self.heard.extend, on_crash=unexpected)

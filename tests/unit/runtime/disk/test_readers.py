@@ -13,10 +13,10 @@ from kvnode.core.constants import COLD_READERS
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.readers import DiskReaders
 from kvnode.storage.port import OnRead
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 
 
-class SlowEngine(MemoryEngine):
+class SlowEngine(FaultyEngine):
     """An engine whose `warm` records its keys and blocks until the test releases it."""
 
     def __init__(self) -> None:

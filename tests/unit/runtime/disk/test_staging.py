@@ -18,7 +18,7 @@ from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, has_large
 from kvnode.storage.port import StorageFenced
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import KEY, NOW, WALL_MS, put, record, replica_write, version
 from tests.unit.runtime.builders import node, turns
 
@@ -109,7 +109,7 @@ def test_malformed_large_record_does_not_crash_staging() -> None:
 
 
 async def test_a_pass_of_the_loop_writes_one_chunk_however_many_values_wait() -> None:
-    engine, done = MemoryEngine(), []
+    engine, done = FaultyEngine(), []
     staging = Staging(engine, LoopClock(), on_crash=unexpected)
     for name in (b"a", b"b"):
         key = encode_key("default", name)
@@ -123,7 +123,7 @@ async def test_a_pass_of_the_loop_writes_one_chunk_however_many_values_wait() ->
 
 
 async def test_storage_error_during_staging_stops_the_node() -> None:
-    class Failing(MemoryEngine):
+    class Failing(FaultyEngine):
         def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
             raise StorageFenced("a test")
 
@@ -141,7 +141,7 @@ def _plan(events: Sequence[Event]) -> PrefetchKeys:
 
 @pytest.mark.parametrize("is_cold", [False, True])
 async def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bool) -> None:
-    engine, received = MemoryEngine(), list[Event]()
+    engine, received = FaultyEngine(), list[Event]()
     engine.faults.cold |= {KEY} if is_cold else set()
     cold_reads = ColdReads(engine, _plan, LoopClock(), submit=received.extend, on_crash=unexpected)
     small = put("small", key=encode_key("default", b"other"))
@@ -157,7 +157,7 @@ async def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_co
 
 
 async def test_large_hinted_write_is_submitted_after_staging() -> None:
-    engine, received = MemoryEngine(), list[Event]()
+    engine, received = FaultyEngine(), list[Event]()
     needs = PrefetchKeys([], [hint_key(3, KEY)], [])
     cold_reads = ColdReads(
         engine, lambda _: needs, LoopClock(), submit=received.extend, on_crash=unexpected
@@ -174,7 +174,7 @@ async def test_large_hinted_write_is_submitted_after_staging() -> None:
 
 
 async def test_large_value_that_is_not_stored_here_is_not_staged() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     plan = PrefetchKeys([], [], [])
     cold_reads = ColdReads(
         engine, lambda _: plan, LoopClock(), submit=unexpected, on_crash=unexpected

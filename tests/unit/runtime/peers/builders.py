@@ -9,7 +9,7 @@ from kvnode.core.ring.topology import NodeId, Topology
 from kvnode.runtime.peers.codec import PeerCodec, parse_frame
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvproto import peer_pb2
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import NOW, topology
 from tests.unit.runtime.builders import Site, Talk, node, turns, validator
@@ -26,7 +26,7 @@ def sent(*messages: PeerMessage, now: Instant = NOW) -> peer_pb2.PeerFrame:
 
 
 def start(
-    engine: MemoryEngine, incarnation: int = 11, *, name: str = "n1", **how: Any
+    engine: FaultyEngine, incarnation: int = 11, *, name: str = "n1", **how: Any
 ) -> NodeIdentity:
     """Start an incarnation of a node, n1 by default, on a store."""
     identity = NodeIdentity(node(number=int(name[1:])), NodeId(name), engine, incarnation, **how)

@@ -20,7 +20,7 @@ from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
 from kvproto import kv_pb2, peer_pb2
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.pump import FakePump
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node, turns
@@ -40,19 +40,19 @@ def meet(one: NodeIdentity, other: NodeIdentity) -> None:
 
 
 def test_every_start_has_the_next_number() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     assert [start(engine, life).start_number for life in (11, 12, 13)] == [1, 2, 3]
 
 
 def test_a_start_is_durable_before_anything_is_issued() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     start(engine)
     engine.crash()
     assert start(engine, 12).start_number == 2
 
 
 def test_hello_has_the_senders_incarnation_and_the_one_it_knows_of_the_peer() -> None:
-    one, other = start(MemoryEngine(), 11), start(MemoryEngine(), 22, name="n2")
+    one, other = start(FaultyEngine(), 11), start(FaultyEngine(), 22, name="n2")
     meet(one, other)
     hello = one.hello("n2")
     assert (hello.node, hello.incarnation, hello.start_number) == ("n1", 11, 1)
@@ -61,19 +61,19 @@ def test_hello_has_the_senders_incarnation_and_the_one_it_knows_of_the_peer() ->
 
 
 def test_hello_to_an_unknown_peer_has_no_known_incarnation() -> None:
-    hello = start(MemoryEngine()).hello("n3")
+    hello = start(FaultyEngine()).hello("n3")
     assert (hello.known_start, hello.known_incarnation) == (0, 0)
 
 
 def test_peer_incarnations_survive_a_restart() -> None:
-    engine = MemoryEngine()
-    meet(start(engine), start(MemoryEngine(), 22, name="n2"))
+    engine = FaultyEngine()
+    meet(start(engine), start(FaultyEngine(), 22, name="n2"))
     engine.flush()
     assert start(engine, 12).known("n2") == (1, 22)
 
 
 def test_ordinary_restart_keeps_the_node_proven() -> None:
-    engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
+    engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     for life in (11, 12, 13):
         identity = start(engine, life)
         meet(identity, other)
@@ -83,16 +83,16 @@ def test_ordinary_restart_keeps_the_node_proven() -> None:
 
 
 def test_wiped_store_is_detected_by_the_first_peer_that_knew_the_node() -> None:
-    other = start(MemoryEngine(), 22, name="n2")
-    meet(start(MemoryEngine(), 11), other)
-    wiped = start(MemoryEngine(), 12)
+    other = start(FaultyEngine(), 22, name="n2")
+    meet(start(FaultyEngine(), 11), other)
+    wiped = start(FaultyEngine(), 12)
     meet(wiped, other)
     assert not is_proven(wiped)
     assert wiped.start_number == 2
 
 
 def test_restored_store_is_detected_and_continues_from_the_known_start_number() -> None:
-    engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
+    engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     meet(start(engine, 11), other)
     backup = engine.spaces.families[Family.META].copy()
     for life in (12, 13, 14):
@@ -107,7 +107,7 @@ def test_restored_store_is_detected_and_continues_from_the_known_start_number() 
 
 
 def test_old_store_with_a_higher_start_number_is_still_detected() -> None:
-    engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
+    engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     backup = engine.spaces.families[Family.META].copy()
     for life in (11, 12):
         meet(start(engine, life), other)
@@ -120,9 +120,9 @@ def test_old_store_with_a_higher_start_number_is_still_detected() -> None:
 
 
 def test_node_becomes_unproven_if_a_copy_ran_while_it_was_down() -> None:
-    engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
+    engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     meet(start(engine, 11), other)
-    copied = MemoryEngine()
+    copied = FaultyEngine()
     copied.spaces.families[Family.META] = engine.spaces.families[Family.META].copy()
     meet(start(copied, 12), other)
     start(engine, 13)
@@ -132,9 +132,9 @@ def test_node_becomes_unproven_if_a_copy_ran_while_it_was_down() -> None:
 
 
 def test_start_number_is_raised_only_after_the_peer_has_accepted_the_node() -> None:
-    other = start(MemoryEngine(), 22, name="n2")
-    meet(start(MemoryEngine(), 11), other)
-    back = start(MemoryEngine(), 12)
+    other = start(FaultyEngine(), 22, name="n2")
+    meet(start(FaultyEngine(), 11), other)
+    back = start(FaultyEngine(), 12)
     back.on_hello(other.hello("n1"), is_answer=False)
     assert not is_proven(back)
     assert back.start_number == 1
@@ -143,10 +143,10 @@ def test_start_number_is_raised_only_after_the_peer_has_accepted_the_node() -> N
 
 
 def test_unknown_incarnation_reported_by_several_peers_is_handled_once() -> None:
-    others = [start(MemoryEngine(), 22, name="n2"), start(MemoryEngine(), 33, name="n3")]
+    others = [start(FaultyEngine(), 22, name="n2"), start(FaultyEngine(), 33, name="n3")]
     for other in others:
-        meet(start(MemoryEngine(), 11), other)
-    engine = MemoryEngine()
+        meet(start(FaultyEngine(), 11), other)
+    engine = FaultyEngine()
     wiped = start(engine, 12)
     meet(wiped, others[0])
     doubts = wiped._node.replica.proofs._generation
@@ -159,7 +159,7 @@ def test_unknown_incarnation_reported_by_several_peers_is_handled_once() -> None
 
 
 def test_start_record_of_an_older_version_is_understood() -> None:
-    engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
+    engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     meet(start(engine, 11), other)
     engine.spaces.families[Family.META][b"start"] = struct.pack("<QQ", 1, 11)
     identity = start(engine, 12)
@@ -169,22 +169,22 @@ def test_start_record_of_an_older_version_is_understood() -> None:
 
 
 def test_unproven_mark_of_a_restored_store_is_stored() -> None:
-    engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
-    meet(start(MemoryEngine(), 11), other)
+    engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
+    meet(start(FaultyEngine(), 11), other)
     meet(start(engine, 12), other)
     assert engine.multi_get(Family.META, [b"unproven"]) == [b""]
 
 
 def test_peers_older_incarnation_does_not_replace_its_newer_one() -> None:
-    one = start(MemoryEngine())
+    one = start(FaultyEngine())
     one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
     one.on_hello(peer_pb2.Hello(node="n2", incarnation=33, start_number=4))
     assert one.known("n2") == (9, 22)
 
 
 def test_peers_remember_an_incarnations_place_and_start_time() -> None:
-    engine, place = MemoryEngine(), f"{'a' * 32} box:/data"
-    one = start(MemoryEngine(), 11, place=place)
+    engine, place = FaultyEngine(), f"{'a' * 32} box:/data"
+    one = start(FaultyEngine(), 11, place=place)
     meet(one, start(engine, 22, name="n2"))
     engine.flush()
     remembered = start(engine, 23, name="n2").known_incarnation("n1")
@@ -193,11 +193,11 @@ def test_peers_remember_an_incarnations_place_and_start_time() -> None:
 
 
 def test_incarnation_started_with_restored_replaces_the_known_one() -> None:
-    other = start(MemoryEngine(), 22, name="n2")
-    engine = MemoryEngine()
+    other = start(FaultyEngine(), 22, name="n2")
+    engine = FaultyEngine()
     for life in (11, 12, 13):
         meet(start(engine, life, place="a" * 32), other)
-    restored = start(MemoryEngine(), 14, place="b" * 32, is_restored=True)
+    restored = start(FaultyEngine(), 14, place="b" * 32, is_restored=True)
     meet(restored, other)
     assert not is_proven(restored)
     assert restored.start_number == 4
@@ -206,7 +206,7 @@ def test_incarnation_started_with_restored_replaces_the_known_one() -> None:
 
 def test_rejected_incarnation_restores_its_start_number_and_stops() -> None:
     """Otherwise a copy that a supervisor keeps restarting would overtake the original."""
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     for life in (11, 12, 13, 14):
         identity, pump = start(engine, life), FakePump()
         identity.pump = pump
@@ -219,7 +219,7 @@ def test_rejected_incarnation_restores_its_start_number_and_stops() -> None:
 
 
 def test_rejection_reports_a_start_number_that_could_not_be_restored() -> None:
-    engine, pump = MemoryEngine(), FakePump()
+    engine, pump = FaultyEngine(), FakePump()
     identity = start(engine)
     identity.pump = pump
     engine.faults.is_full = True
@@ -228,7 +228,7 @@ def test_rejection_reports_a_start_number_that_could_not_be_restored() -> None:
 
 
 def test_unreadable_start_number_is_damage_not_a_first_start() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     start(engine)
     engine.spaces.unreadable[Family.META, b"start"] = "Corruption: injected"
     with pytest.raises(StorageDamaged, match="restart counter"):
@@ -236,7 +236,7 @@ def test_unreadable_start_number_is_damage_not_a_first_start() -> None:
 
 
 def test_retried_write_does_not_overwrite_a_newer_incarnation() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     retries: list[Callable[[], None]] = []
     one = start(engine, later=lambda _, act: retries.append(act))
     engine.faults.is_stalled = True
@@ -251,7 +251,7 @@ def test_retried_write_does_not_overwrite_a_newer_incarnation() -> None:
 
 @pytest.mark.parametrize("fault", ["is_stalled", "is_full"])
 async def test_peer_incarnation_is_stored_once_the_store_accepts_writes(fault: str) -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     one = start(engine)
     setattr(engine.faults, fault, True)
     one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
@@ -269,7 +269,7 @@ def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFra
 
 
 def test_newer_topology_is_stored_durably_and_applied() -> None:
-    engine, pump = MemoryEngine(), FakePump()
+    engine, pump = FaultyEngine(), FakePump()
     identity = start(engine)
     followed: list[int] = []
     identity.pump = pump
@@ -284,7 +284,7 @@ def test_newer_topology_is_stored_durably_and_applied() -> None:
 
 
 def test_a_topology_that_is_not_newer_changes_nothing() -> None:
-    identity = start(MemoryEngine())
+    identity = start(FaultyEngine())
     identity.take(framed(encode_topology(topology(5)), identity))
     assert identity.topology == topology()
 
@@ -307,7 +307,7 @@ def spoil_members(message: kv_pb2.Topology) -> None:
 def test_invalid_topology_is_a_bad_frame(
     spoil: Callable[[kv_pb2.Topology], None],
 ) -> None:
-    identity, message = start(MemoryEngine()), encode_topology(newer())
+    identity, message = start(FaultyEngine()), encode_topology(newer())
     spoil(message)
     with pytest.raises(BadFrame):
         identity.take(framed(message, identity))
@@ -315,7 +315,7 @@ def test_invalid_topology_is_a_bad_frame(
 
 
 def test_a_topology_that_cannot_be_stored_now_is_taken_when_it_comes_again() -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     identity = start(engine)
     frame = framed(encode_topology(newer()), identity)
     engine.faults.is_stalled = True
@@ -328,11 +328,11 @@ def test_a_topology_that_cannot_be_stored_now_is_taken_when_it_comes_again() -> 
 
 def test_install_rejects_a_topology_that_is_not_newer() -> None:
     with pytest.raises(ValueError, match=r"\(epoch 1\) is not newer"):
-        start(MemoryEngine()).install(encode_topology(topology()))
+        start(FaultyEngine()).install(encode_topology(topology()))
 
 
 def test_the_header_says_cluster_epoch_and_clock() -> None:
-    identity = start(MemoryEngine())
+    identity = start(FaultyEngine())
     ahead = (wall_ms() + 5_000) << 16
     identity.take(peer_pb2.PeerFrame(hlc=ahead))
     frame = identity.begin_frame(with_topology=False)
@@ -341,7 +341,7 @@ def test_the_header_says_cluster_epoch_and_clock() -> None:
 
 
 def test_peer_cannot_advance_the_clock_beyond_the_allowed_skew() -> None:
-    identity = start(MemoryEngine())
+    identity = start(FaultyEngine())
     identity.take(peer_pb2.PeerFrame(hlc=(wall_ms() + 3_600_000) << 16))
     assert identity.begin_frame(with_topology=False).hlc >> 16 < wall_ms() + 61_000
 
@@ -349,7 +349,7 @@ def test_peer_cannot_advance_the_clock_beyond_the_allowed_skew() -> None:
 def new(name: str = "n1", **how: Any) -> NodeIdentity:
     """Start a node on an empty store, with a cluster.toml of three nodes."""
     planned = node(replace(topology(), epoch=PLANNED_EPOCH), number=int(name[1:]))
-    identity = NodeIdentity(planned, NodeId(name), MemoryEngine(), int(name[1:]), **how)
+    identity = NodeIdentity(planned, NodeId(name), FaultyEngine(), int(name[1:]), **how)
     identity.start_incarnation()
     identity.pump = FakePump()
     return identity
@@ -396,7 +396,7 @@ def test_bootstrapped_topology_is_durable() -> None:
     link(one, two)
     link(one, three)
     engine = one._engine
-    assert isinstance(engine, MemoryEngine)
+    assert isinstance(engine, FaultyEngine)
     engine.crash()
     assert engine.multi_get(Family.META, [TOPOLOGY]) == [
         encode_topology(topology()).SerializeToString()
@@ -407,7 +407,7 @@ def test_bootstrap_is_retried_after_a_full_disk() -> None:
     retries: list[Callable[[], None]] = []
     one = new(later=lambda _, act: retries.append(act))
     engine = one._engine
-    assert isinstance(engine, MemoryEngine)
+    assert isinstance(engine, FaultyEngine)
     engine.faults.is_full = True
     link(one, new("n2"))
     link(one, new("n3"))
@@ -420,7 +420,7 @@ def test_bootstrap_is_retried_after_a_full_disk() -> None:
 def test_non_member_stays_isolated_and_logs_it_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    one, answer = new("n3"), start(MemoryEngine()).begin_frame(with_topology=False)
+    one, answer = new("n3"), start(FaultyEngine()).begin_frame(with_topology=False)
     answer.topology.CopyFrom(encode_topology(topology(2)))
     for _ in range(2):
         one.take(answer)
@@ -458,10 +458,10 @@ def unconfirmed(identity):
 
 
 def test_the_feature_level_of_a_peer_is_remembered_until_the_peer_is_downgraded():
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     first = start(engine)
     assert unconfirmed(first) == ["n2"]
-    meet(first, start(MemoryEngine(), 21, name="n2"))
+    meet(first, start(FaultyEngine(), 21, name="n2"))
     second = start(engine, 12)
     assert unconfirmed(second) == []
     second.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=2, votes=True))
@@ -469,8 +469,8 @@ def test_the_feature_level_of_a_peer_is_remembered_until_the_peer_is_downgraded(
 
 
 def test_a_remembered_level_is_ignored_if_an_older_release_has_met_a_later_incarnation(monkeypatch):
-    engine = MemoryEngine()
-    meet(start(engine), start(MemoryEngine(), 21, name="n2"))
+    engine = FaultyEngine()
+    meet(start(engine), start(FaultyEngine(), 21, name="n2"))
     with monkeypatch.context() as patch:
         patch.setattr(NodeIdentity, "_remember_level", lambda *_: None)
         start(engine, 12).on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=2))
@@ -479,7 +479,7 @@ def test_a_remembered_level_is_ignored_if_an_older_release_has_met_a_later_incar
 
 @pytest.mark.parametrize("level", [FeatureLevel.V0_3, FeatureLevel.V0_4])
 def test_a_peer_before_0_4_0_is_turned_away_while_isolation_is_off(level: FeatureLevel) -> None:
-    identity = start(MemoryEngine())
+    identity = start(FaultyEngine())
     hello = peer_pb2.Hello(node="n2", feature_level=level)
     identity.on_linked(peer_pb2.PeerFrame(hello=hello))
     for is_off in (True, False):

@@ -16,7 +16,7 @@ from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageFenced, StorageFull
-from tests.support.fakes.memory_engine import MemoryEngine
+from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.pump import FakePump
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node
@@ -28,7 +28,7 @@ def encoded(value: Topology) -> bytes:
 
 
 def test_decided_topology_is_installed_unless_it_is_outdated() -> None:
-    identity = start(MemoryEngine())
+    identity = start(FaultyEngine())
     identity.attach(FakePump())
     identity.on_decided(encoded(newer(2)))
     identity.on_decided(encoded(newer(1)))
@@ -36,7 +36,7 @@ def test_decided_topology_is_installed_unless_it_is_outdated() -> None:
 
 
 def test_installation_is_retried_after_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = MemoryEngine()
+    engine = FaultyEngine()
     waiting: list[Callable[[], None]] = []
     identity = start(engine, later=lambda _, act: waiting.append(act))
     identity.attach(FakePump())
@@ -54,7 +54,7 @@ def test_installation_is_retried_after_a_full_disk(monkeypatch: pytest.MonkeyPat
 
 
 def test_storage_failure_during_a_retry_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, pump = MemoryEngine(), FakePump()
+    engine, pump = FaultyEngine(), FakePump()
     waiting: list[Callable[[], None]] = []
     identity = start(engine, later=lambda _, act: waiting.append(act))
     identity.attach(pump)
@@ -72,7 +72,7 @@ def test_storage_failure_during_a_retry_stops_the_node(monkeypatch: pytest.Monke
 
 
 def test_wait_for_returns_when_the_epoch_is_installed() -> None:
-    identity = start(MemoryEngine())
+    identity = start(FaultyEngine())
     identity.attach(FakePump())
 
     async def wait() -> None:
@@ -100,7 +100,7 @@ def renumbered(known: Topology, *, epoch: int) -> Topology:
 
 def test_node_that_joins_under_another_number_restarts_with_the_topology() -> None:
     planned = replace(topology(), epoch=PLANNED_EPOCH)
-    engine, pump = MemoryEngine(), FakePump()
+    engine, pump = FaultyEngine(), FakePump()
     served = node(planned, number=3)
     identity = NodeIdentity(served, served.topology.members[2].id, engine, 11)
     identity.attach(pump)
@@ -115,7 +115,7 @@ def test_node_that_joins_under_another_number_restarts_with_the_topology() -> No
 
 
 def test_node_that_is_removed_and_added_again_restarts_with_the_newest_topology() -> None:
-    engine, pump = MemoryEngine(), FakePump()
+    engine, pump = FaultyEngine(), FakePump()
     identity = start(engine, name="n3")
     identity.attach(pump)
     identity.on_decided(encoded(topology().with_members(topology().members[:2])))
@@ -130,7 +130,7 @@ def test_node_that_is_removed_and_added_again_restarts_with_the_newest_topology(
 
 
 def test_removed_node_is_isolated() -> None:
-    identity = start(MemoryEngine(), name="n3")
+    identity = start(FaultyEngine(), name="n3")
     identity.attach(FakePump())
     members = topology().members
     identity.on_decided(encoded(topology().with_members(members[:2])))
@@ -151,7 +151,7 @@ def test_joining_member_takes_a_new_store_id_if_it_may_have_accepted_conditional
     before = replace(topology(), epoch=2, has_conditional_writes=is_enabled)
     joined = changed(before, [AddNode("n4", "127.0.0.1:7004")], b"add")
     served = node(replace(topology(4), epoch=PLANNED_EPOCH), number=4)
-    identity = NodeIdentity(served, served.topology.members[3].id, MemoryEngine(), 11)
+    identity = NodeIdentity(served, served.topology.members[3].id, FaultyEngine(), 11)
     identity.attach(FakePump())
     if was_outside:
         identity.install(encode_topology(before))

@@ -1,4 +1,4 @@
-"""An in-memory storage engine that replaces RocksDB in tests.
+"""The memory engine with the crashes and faults of a disk, which replaces RocksDB in tests.
 
 It keeps what a disk would keep. `crash` undoes all unflushed writes, or only the later ones, as if
 the log were truncated in its unsynced tail. Tests inject faults through `faults` and
@@ -15,13 +15,14 @@ from dataclasses import dataclass, field
 from threading import Lock
 
 from kvnode.core.batch import Change, Family, WriteBatch
+from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.port import (
     OnRead,
     Position,
     StorageFull,
     StorageStalled,
 )
-from tests.support.fakes.fake_engine import FakeEngine
+from tests.support.fakes.spaces import Spaces
 
 
 @dataclass(slots=True)
@@ -38,12 +39,14 @@ class Faults:
     """Keys that a real store would have to read from disk."""
 
 
-class MemoryEngine(FakeEngine):
+class FaultyEngine(MemoryEngine):
     """An engine whose durable image is an object in memory."""
+
+    spaces: Spaces
 
     def __init__(self) -> None:
         """Start empty."""
-        super().__init__()
+        super().__init__(Spaces())
         self.faults = Faults()
         self.staged: list[tuple[Family, bytes, bytes]] = []
         # The changes that undo each unflushed write.
@@ -70,8 +73,11 @@ class MemoryEngine(FakeEngine):
         self.faults.cold.difference_update(keys)
         super().warm(family, keys, on_read)
 
-    def _stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
+    def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
         """Take two steps that do nothing, and record them in `staged`."""
+        yield from super().stage(family, key, end)
+        if not end or not self._is_writable or self.fenced is not None or self.is_full:
+            return
         for _ in range(2):
             self.staged.append((family, key, end))
             yield
@@ -80,9 +86,10 @@ class MemoryEngine(FakeEngine):
         """Apply the batch at once, not yet durably. See kvnode.storage.port."""
         self._refuse_by_fault()
         with self._lock:
-            self._undo.append(self.spaces.apply(batch.changes, batch.ranges))
-            position = self.written = Position(self.written + 1)
-        return position
+            return super().write(batch)
+
+    def _apply(self, batch: WriteBatch) -> None:
+        self._undo.append(self.spaces.apply(batch.changes, batch.ranges))
 
     def flush(self) -> Position:
         """Make everything written before the call durable. See kvnode.storage.port."""
@@ -94,13 +101,6 @@ class MemoryEngine(FakeEngine):
             self._undo.clear()
             self.durable = self.written
         return self.durable
-
-    def tidy(self) -> None:
-        """Do nothing, because replaced values take no space."""
-
-    def forget_damage(self) -> None:
-        """Clear the damage that the test injected."""
-        self.damage = ()
 
     def reopen(self) -> None:
         """Reopen the engine after `close`, keeping all writes."""

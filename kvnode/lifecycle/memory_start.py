@@ -1,0 +1,42 @@
+"""Opens the store of a node that runs in memory, and so loses its data at every restart.
+
+The node returns as one with a wiped disk does: its partitions are unproven, and it has a new store
+id, which voids its ballots for conditional writes and the feed cursors into its journal. Unlike a
+wiped node, it has kept its topology and its promises about the next one. It therefore goes on
+voting, and a cluster whose nodes have all restarted can register their new ids by itself.
+"""
+
+from __future__ import annotations
+
+from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
+from kvnode.core.paxos.recovery import RECOVERY
+from kvnode.core.replica.proofs import mark_all_unproven
+from kvnode.core.settings import Limits
+from kvnode.runtime.peers.identity import TOPOLOGY, is_identity_key
+from kvnode.storage.data_directory import DataDirectory
+from kvnode.storage.memory_store import MemoryStore
+
+
+def open_memory_store(folder: DataDirectory, limits: Limits) -> MemoryStore:
+    """Open the store, and record in it that the data of any earlier run is lost."""
+    store = MemoryStore(
+        folder.state_path,
+        _is_kept,
+        limit_bytes=limits.memory_store_bytes,
+        reserve_bytes=limits.reserve_bytes,
+    )
+    if not folder.state_path.exists() and (lost := folder.lost_store()):
+        store.damage = (lost,)
+    kept = store.spaces.families[Family.META]
+    if TOPOLOGY in kept:
+        acceptor, batch = Acceptor(), WriteBatch()
+        acceptor.load(kept.get(VOTER), kept.get(BALLOT))
+        acceptor.renew(batch)
+        mark_all_unproven(batch)
+        store.write(batch)  # made durable by the later sync that records this start
+    return store
+
+
+def _is_kept(key: bytes) -> bool:
+    return key in (VOTER, BALLOT, RECOVERY) or is_identity_key(key)

@@ -1,0 +1,207 @@
+"""The storage engine in memory: one sorted map for each column family.
+
+kvnode.storage.memory_store adds what a node needs to run on it, and the tests add faults. A read
+costs O(1), a change O(log n), and a scan O(log n + pairs).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeAlias
+
+from sortedcontainers import SortedDict
+
+from kvnode.core.batch import Change, Family, Range, WriteBatch
+from kvnode.core.constants import SCAN_BYTES
+from kvnode.storage.port import (
+    Found,
+    OnRead,
+    Position,
+    ReadFailure,
+    StorageFenced,
+    check_changes,
+    check_keys,
+    check_scan,
+    check_stage,
+    check_warm,
+)
+
+Space: TypeAlias = "SortedDict[bytes, bytes]"
+
+ENTRY_BYTES = 140
+"""The memory that CPython needs for a pair beyond its bytes: two objects, and their map slots."""
+_CLOSED = "the store is closed"
+
+
+class SortedSpaces:
+    """The contents of all column families."""
+
+    __slots__ = ("_size", "families")
+
+    def __init__(self) -> None:
+        self.families: list[Space] = [SortedDict() for _ in Family]
+        self._size = 0
+
+    def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
+        """Return the value of each key; see `Reader.multi_get`."""
+        check_keys(keys)
+        return [*map(self.families[family].get, keys)]
+
+    def page(
+        self,
+        family: Family,
+        start: bytes,
+        end: bytes | None,
+        limit: int,
+        *,
+        is_reverse: bool = False,
+        keyspace: bytes = b"",
+    ) -> list[tuple[bytes, bytes]]:
+        """Return a range of a column family; see `Reader.scan`."""
+        check_scan(start, end, limit)
+        values = self.families[family]
+        keys = values.irange(start, end, inclusive=(True, False), reverse=is_reverse)
+        pairs: list[tuple[bytes, bytes]] = []
+        size = 0
+        for key in self._select(keys, keyspace):
+            pairs.append((key, value := values[key]))
+            size += len(key) + len(value)
+            if len(pairs) == limit or size >= SCAN_BYTES:
+                break
+        return pairs
+
+    def apply(self, changes: Sequence[Change], ranges: Sequence[Range] = ()) -> list[Change]:
+        """Delete `ranges`, then apply `changes`. Return the replaced contents, oldest first."""
+        check_changes(changes, ranges)
+        deletes: list[Change] = [
+            (family, key, None)
+            for family, start, end in ranges
+            for key in self.families[family].irange(start, end, inclusive=(True, False))
+        ]
+        replaced: list[Change] = []
+        for family, key, value in (*deletes, *changes):
+            values = self.families[family]
+            replaced.append((family, key, old := values.get(key)))
+            if old is not None:
+                self._size -= len(key) + len(old)
+            if value is not None:
+                self._size += len(key) + len(value)
+                values[key] = value
+            elif old is not None:
+                del values[key]
+        return replaced
+
+    def count(self) -> int:
+        """Return the number of records."""
+        return len(self.families[Family.RECORDS])
+
+    def size_bytes(self) -> int:
+        """Return the approximate memory that the contents occupy."""
+        return self._size + ENTRY_BYTES * sum(map(len, self.families))
+
+    def _select(self, keys: Iterable[bytes], keyspace: bytes) -> Iterable[bytes]:
+        """Return the keys that a scan for `keyspace` reports. Skipping none bounds its duration."""
+        return keys
+
+
+class MemoryEngine:
+    """An `Engine` without a disk. A flush saves nothing, and only advances `durable`."""
+
+    def __init__(self, spaces: SortedSpaces) -> None:
+        self.spaces = spaces
+        self.damage: tuple[str, ...] = ()
+        self._open()
+
+    def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
+        """Return the value of each key; see `Reader.multi_get`."""
+        self._require_readable()
+        return self.spaces.multi_get(family, keys)
+
+    def scan(
+        self,
+        family: Family,
+        start: bytes,
+        end: bytes | None,
+        limit: int,
+        *,
+        is_reverse: bool = False,
+        keyspace: bytes = b"",
+    ) -> list[tuple[bytes, bytes]]:
+        """Return a range of a column family; see `Reader.scan`."""
+        self._require_readable()
+        return self.spaces.page(family, start, end, limit, is_reverse=is_reverse, keyspace=keyspace)
+
+    def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
+        """Return no keys, because no read waits for a disk."""
+        self._require_readable()
+        check_keys(keys)
+        return []
+
+    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
+        """Call `on_read` for each readable key; see `Engine.warm`."""
+        check_warm(family, keys)
+        if on_read is None or not self._is_readable:
+            return
+        for key, found in zip(keys, self.spaces.multi_get(family, keys), strict=True):
+            if not isinstance(found, ReadFailure):
+                on_read(key, found)
+
+    def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
+        """Take no steps, because a write does not copy its values."""
+        check_stage(family, key, end)
+        yield from ()
+
+    def write(self, batch: WriteBatch) -> Position:
+        """Apply a batch atomically; see `Engine.write`."""
+        self._require_writable()
+        self._apply(batch)
+        position = self.written = Position(self.written + 1)
+        return position
+
+    def flush(self) -> Position:
+        """Return the position of the newest write; see `Engine.flush`."""
+        self._require_writable()
+        position = self.durable = self.written
+        return position
+
+    def tidy(self) -> None:
+        """Do nothing, because a replaced value is freed at once."""
+
+    def forget_damage(self) -> None:
+        """Clear the list of data losses; see `Engine.forget_damage`."""
+        self.damage = ()
+
+    def approximate_count(self) -> int:
+        """Return the number of records."""
+        self._require_readable()
+        return self.spaces.count()
+
+    def size_bytes(self) -> int:
+        """Return the approximate memory that the store occupies."""
+        self._require_readable()
+        return self.spaces.size_bytes()
+
+    def close(self, clean: bool = True) -> None:
+        """Flush if `clean`, and then refuse reads and writes; see `Reader.close`."""
+        try:
+            if clean and self._is_writable:
+                self.flush()
+        finally:
+            self._is_readable = self._is_writable = False
+
+    def _apply(self, batch: WriteBatch) -> None:
+        self.spaces.apply(batch.changes, batch.ranges)
+
+    def _open(self) -> None:
+        self.written: Position = Position(0)
+        self.durable: Position = Position(0)
+        self.fenced: str | None = None
+        self._is_readable = self._is_writable = True
+
+    def _require_readable(self) -> None:
+        if not self._is_readable:
+            raise StorageFenced(_CLOSED)
+
+    def _require_writable(self) -> None:
+        if self.fenced is not None or not self._is_writable:
+            raise StorageFenced(self.fenced or _CLOSED)
