@@ -72,8 +72,8 @@ def test_after_all_nodes_restart_the_cluster_is_empty_and_serves_a_connected_cli
     ):
         db.create_keyspace("before")
         db.create_user("ann", password="secret", rights=["read"])
-        db.put_many({"read": "old", "written": "old"})
-        version = db.put_if("unique", "old", absent=True).version
+        db.put_many({"read": b"old", "written": b"old"})
+        version = db.put_if("unique", b"old", absent=True).version
         held = db.lock("lock", ttl=600, renew=False).__enter__()
         cursor = db.changes().cursor
 
@@ -81,17 +81,17 @@ def test_after_all_nodes_restart_the_cluster_is_empty_and_serves_a_connected_cli
         cluster.start()
 
         assert db.get("read") is None
-        db.put("written", "new")
+        db.put("written", b"new")
         assert db.get("written") == b"new"
-        assert db.put_if("unique", "new", absent=True).version > version
+        assert db.put_if("unique", b"new", absent=True).version > version
         with db.lock("lock", wait=0) as lock:
             assert lock.token > held.token
         db.create_keyspace("after")
-        db.keyspace("before").put("key", "value")
+        db.keyspace("before").put("key", b"value")
         db.create_user("bob", rights=["read"])
         with cluster.client(user="ann", password="secret", timeout=20) as ann:
             assert ann.keyspace("before").get("key") == b"value"
-        db.put_many({f"key-{n}": "moves the journals past the cursor" for n in range(20)})
+        db.put_many({f"key-{n}": b"moves the journals past the cursor" for n in range(20)})
         with pytest.raises(CursorExpired):
             db.changes(cursor)
 
