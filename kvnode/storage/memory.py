@@ -107,6 +107,10 @@ class SortedSpaces:
 class MemoryEngine:
     """An `Engine` without a disk. A flush saves nothing, and only advances `durable`."""
 
+    written: Position
+    durable: Position
+    _is_writable: bool
+
     def __init__(self, spaces: SortedSpaces) -> None:
         self.spaces = spaces
         self.damage: tuple[str, ...] = ()
@@ -193,8 +197,7 @@ class MemoryEngine:
         self.spaces.apply(batch.changes, batch.ranges)
 
     def _open(self) -> None:
-        self.written: Position = Position(0)
-        self.durable: Position = Position(0)
+        self.written = self.durable = Position(0)
         self.fenced: str | None = None
         self._is_readable = self._is_writable = True
 

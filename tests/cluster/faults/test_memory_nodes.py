@@ -73,7 +73,7 @@ def test_after_all_nodes_restart_the_cluster_is_empty_and_serves_a_connected_cli
         db.create_keyspace("before")
         db.create_user("ann", password="secret", rights=["read"])
         db.put_many({"read": b"old", "written": b"old"})
-        version = db.put_if("unique", b"old", absent=True).version
+        version = db.put_if("unique", b"old", absent=True)
         held = db.lock("lock", ttl=600, renew=False).__enter__()
         cursor = db.changes().cursor
 
@@ -83,7 +83,7 @@ def test_after_all_nodes_restart_the_cluster_is_empty_and_serves_a_connected_cli
         assert db.get("read") is None
         db.put("written", b"new")
         assert db.get("written") == b"new"
-        assert db.put_if("unique", b"new", absent=True).version > version
+        assert db.put_if("unique", b"new", absent=True) > version
         with db.lock("lock", wait=0) as lock:
             assert lock.token > held.token
         db.create_keyspace("after")
