@@ -23,6 +23,8 @@ STEP = re.compile(
 SAFE = {
     # Advice about stored data.
     "omit --nodes, or choose another directory": "the cluster that is there is not touched",
+    "omit --memory, or choose another directory": "the cluster that is there is not touched",
+    "in cluster.toml, or choose another directory": "the directory that is there is not touched",
     "omit --base-port, or choose another directory": "the cluster that is there is not touched",
     "omit --config, or choose another directory": "the cluster that is there is not touched",
     "to the existing nodes, run `kvnode remove {}`": "its copies go to others before it leaves",

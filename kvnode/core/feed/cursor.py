@@ -11,7 +11,7 @@ Integers are little-endian. Consumers store cursors, so later releases must read
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -64,7 +64,7 @@ class Cursor(NamedTuple):
 
 def encode_cursor(cursor: Cursor) -> bytes:
     """Return the bytes of a cursor."""
-    tables = (
+    tables: tuple[Collection[tuple[object, ...]], ...] = (
         [(member, *place) for member, place in cursor.places.items()],
         cursor.gaps.items(),
         [(each,) for each in cursor.recent],

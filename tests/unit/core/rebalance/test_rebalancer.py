@@ -9,7 +9,6 @@ import pytest
 
 from kvnode.core.constants import DEPARTED_MAX
 from kvnode.core.messages import Outbox
-from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.rebalance.steps import due
 from kvnode.core.ring.changes import AlterKeyspace, RemoveNode, changed
@@ -30,7 +29,7 @@ class Members:
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
         self.proposed: list[Topology] = []
-        self.voter = Acceptor()
+        self.voting_id = 0
         self.on_store_id = lambda _node, _life: None
         self.propose = self.proposed.append
 
