@@ -7,6 +7,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import count
+from signal import SIGTERM
 from threading import Event
 
 import pytest
@@ -57,9 +58,10 @@ def test_a_rolling_restart_under_load_loses_no_key_and_writes_none_to_a_file():
         assert len(stored) > 500
         assert db.get_many(stored) == [*stored.values()]
         assert numbers == sorted(set(numbers))
+        cluster.kill(*cluster.ids, signal=SIGTERM)
         files = {path: path.read_bytes() for path in cluster.directory.glob("n?/**/*")}
         assert {path.name for path in files} == {
-            "begun", "identity.json", "lock", "memory-state", "node.log",
+            "begun", "clean-stop", "identity.json", "lock", "memory-state", "node.log",
         }  # fmt: skip
         for form in (SECRET, SECRET.hex().encode()):
             assert [path for path, content in files.items() if form in content] == []
