@@ -28,7 +28,7 @@ def test_a_limit_on_existing_data_holds_through_a_crash_until_keys_are_deleted(t
                 until(lambda: all(map(is_full, NODES)), what="the count")
             for grow in (
                 lambda: db.put("new", b"v"),
-                lambda: db.put("new", bytes(2 << 20)),
+                lambda: db.put("new", bytes(1 << 20)),
                 lambda: db.put_if("new", b"v", absent=True),
                 lambda: db.incr("new"),
                 lambda: db.collection("new").put("entry", b"v"),
