@@ -35,6 +35,8 @@ class JournalEntry(NamedTuple):
     the record was removed or has a conflict. Such an entry must never be skipped as a repeat.
     """
     key: StorageKey
+    expired_ms: int = 0
+    """When the key expired, if the entry reports that. The entry can outlive the key's record."""
 
 
 class JournalRequest(NamedTuple):

@@ -1308,6 +1308,7 @@ class JournalResponse(_message.Message):
     TIME_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    EXPIRED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     status: _builtins.int
     """A value of ReplyStatus."""
@@ -1327,6 +1328,8 @@ class JournalResponse(_message.Message):
     def fingerprint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def expired_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -1342,10 +1345,11 @@ class JournalResponse(_message.Message):
         time: _abc.Iterable[_builtins.int] | None = ...,
         fingerprint: _abc.Iterable[_builtins.int] | None = ...,
         key: _abc.Iterable[_builtins.bytes] | None = ...,
+        expired_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "expired_until", b"expired_until", "fingerprint", b"fingerprint", "id", b"id", "journal_id", b"journal_id", "key", b"key", "position", b"position", "reached", b"reached", "status", b"status", "time", b"time", "trimmed", b"trimmed", "will_wake", b"will_wake"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "expired_ms", b"expired_ms", "expired_until", b"expired_until", "fingerprint", b"fingerprint", "id", b"id", "journal_id", b"journal_id", "key", b"key", "position", b"position", "reached", b"reached", "status", b"status", "time", b"time", "trimmed", b"trimmed", "will_wake", b"will_wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

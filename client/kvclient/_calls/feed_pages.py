@@ -11,9 +11,9 @@ from kvclient._calls.validation import Key
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.codec import time_left_ms
 from kvclient._transport.loop_thread import CLOSED
-from kvclient._transport.topology_change import format_replies, with_node_ids
+from kvclient._transport.topology_change import with_node_ids
 from kvclient._transport.unary import first_answer
-from kvclient.errors import InvalidRequest, Unavailable
+from kvclient.errors import InvalidRequest, Reply, Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
 
@@ -76,6 +76,14 @@ def cursor_bytes(cursor: str) -> bytes:
     return decoded
 
 
+def format_causes(replies: tuple[Reply, ...]) -> str:
+    """Return each distinct reply once, with the nodes for which it holds."""
+    nodes: dict[str, list[str]] = {}
+    for reply in sorted(replies, key=lambda each: each.node):
+        nodes.setdefault(reply.answer, []).append(reply.node)
+    return "; ".join(f"{answer} (tried at {', '.join(names)})" for answer, names in nodes.items())
+
+
 async def fetch_changes(
     request: pb.ChangesRequest, cluster: ClusterConnection, total_s: float
 ) -> pb.ChangesResponse:
@@ -105,7 +113,7 @@ async def fetch_changes(
     except Unavailable as error:
         replies = with_node_ids(cluster, error.replies)
         raise Unavailable(
-            f"no node could read the change feed: {format_replies(replies)}", replies=replies
+            f"no node could read the change feed: {format_causes(replies)}", replies=replies
         ) from None
     if isinstance(answer, Exception):
         raise answer

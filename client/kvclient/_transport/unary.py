@@ -163,8 +163,10 @@ class _Race(Generic[T]):
     def _note(self, address: str, error: BaseException) -> None:
         now = self._loop.time()
         after_ms = round((now - self._began) * 1000, 1)
-        self._replies[address] = Reply(address, f"unreached: {error}", after_ms)
         code = error.status.code if isinstance(error, StreamEnded) else Code.UNKNOWN
+        # A retry that runs out of time must not hide the cause that the node gave earlier.
+        if code is not Code.DEADLINE_EXCEEDED or address not in self._replies:
+            self._replies[address] = Reply(address, f"unreached: {error}", after_ms)
         if code is Code.UNAUTHENTICATED and not self._login_failure:
             self._login_failure = login_failure(address, str(error))
         if isinstance(error, StreamEnded) and is_denial(error.status) and not self._denial:

@@ -99,7 +99,7 @@ def _watch(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--snapshot", action="store_true",
-        help="print all existing keys first, unless the cursor file exists",
+        help="print all existing keys first, unless the cursor file has a cursor",
     )  # fmt: skip
     parser.add_argument(
         "--cursor-file", type=Path, metavar="FILE",

@@ -17,7 +17,7 @@ import kvclient
 from kvnode.cli import interrupts
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import opened
-from kvnode.cli.errors import CommandError
+from kvnode.cli.errors import CommandError, UsageError
 from kvnode.cli.exports.json_lines import is_text
 from kvnode.cli.exports.rows import KEY, VALUE, Row, fields_of
 from kvnode.storage.durable import sync_open, write_file
@@ -30,7 +30,7 @@ def watch(arguments: Arguments) -> int:
     with opened(arguments) as place:
         pages = cast("kvclient.Keyspace", place).watch(
             arguments.prefix,
-            cursor=cursor,
+            cursor=cursor or None,
             snapshot=arguments.snapshot,
             shard=arguments.shard,
             timeout=arguments.timeout,
@@ -46,6 +46,10 @@ def watch(arguments: Arguments) -> int:
         except kvclient.CursorExpired as error:
             advice = "--snapshot and a new --cursor-file" if file else "--snapshot"
             raise CommandError(f"{error} (pass {advice})") from None
+        except kvclient.InvalidRequest as error:
+            if cursor and "cursor" in str(error):
+                raise UsageError(f"{file}: {error}") from None
+            raise
     return 0
 
 

@@ -6,7 +6,7 @@ Invariants:
   the same operation could otherwise still succeed.
 - Each write's version exceeds the previous version and the horizon, whatever the clock says.
 - A value that has expired is removed by a change of state, so that a proposer with a slower clock
-  cannot find it again.
+  cannot find it again. Its expiry time stays, so that the change feed can report the cause.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def apply_batch(
     """
     before, results = state, []
     if is_expired(state, now_ms):
-        state = state._replace(value=None, expires_ms=0)
+        state = state._replace(value=None)
     for attempt in batch:
         state, result = _apply(state, attempt, now_ms, default_ttl_ms)
         results.append(result)

@@ -341,7 +341,14 @@ class FeedCall:
 
     def _too_few_journals(self, cursor: Cursor) -> Failure:
         missing = gaps.missing_members(self._topology, self._responses)
-        causes = gaps.describe(cursor, self._topology, missing)
+        # Shortly before the deadline, even healthy members have too little time to respond. They
+        # are named only if the others do not explain the failure.
+        late = {*filter(self._local.coordinator.is_healthy, self._awaited)}
+        down = [member for member in missing if member not in late]
+        known = cursor._replace(gaps={}) if self._cursor is None else cursor
+        if gaps.may_miss_writes(known, self.request.keyspace, down):
+            missing = down
+        causes = gaps.describe(known, self._topology, missing)
         return self._unavailable(f"the feed cannot read enough journals: {causes}")
 
     def _unavailable(self, text: str) -> Failure:

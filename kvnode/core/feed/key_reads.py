@@ -32,7 +32,7 @@ from kvnode.core.messages import (
     PutResult,
 )
 from kvnode.core.quorum.strict_read import StrictGet
-from kvnode.core.replica.journal import state_fingerprint
+from kvnode.core.replica.journal import proposed_expiry, state_fingerprint
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.paxos_note import is_proposal
@@ -147,14 +147,16 @@ class KeyReads:
                 self._fail(key, Failure(0, ErrorCode.UNAVAILABLE, Outcome.NONE, text, 0, ()))
             return
         if value is None and read.value is None:
-            version, expires_ms = read.timestamp, read.expires_ms
+            version = read.timestamp
+            expires_ms = read.expires_ms or proposed_expiry(key, self.in_flight[key].record)
         elif 0 < expires_ms <= self._time_ms:
             value = None
         latest = GetResult(0, value, result.context, version, Confidence.AGREED, None, expires_ms)
         decided = _decided_hash(latest)
         fingerprint = state.fingerprint if decided == _decided_hash(read) else 0
         size = len(key) + len(value or b"") + len(result.context)
-        change = _change(key, latest, self._time_ms)
+        # A proposer whose clock is ahead may have decided an expiry after the cursor's time.
+        change = _change(key, latest, max(self._time_ms, expires_ms))
         self._complete(key, KeyState(change, size, fingerprint, decided))
 
     def _complete(self, key: StorageKey, state: KeyState) -> None:

@@ -14,7 +14,7 @@ from kvnode.core.constants import PAGE_BYTES
 from kvnode.core.feed.cursor import Cursor
 from kvnode.core.feed.gaps import Responses
 from kvnode.core.feed.key_reads import KeyState, Sources, hash_of
-from kvnode.core.feed_calls import KeyChange
+from kvnode.core.feed_calls import ChangeKind, KeyChange
 from kvnode.core.journal_messages import JournalEntry
 from kvnode.core.keys import StorageKey, is_member, sort_part_at
 from kvnode.core.messages import NodeNumber
@@ -77,7 +77,18 @@ class JournalPage:
             recent=(*self.cursor.recent, *self.fingerprints(delivered))[-RECENT_MAX:],
             decided=_decided_after(self.cursor, delivered),
         )
-        return [state.change for state in delivered.values() if state.change], cursor
+        return self._changes(delivered), cursor
+
+    def _changes(self, delivered: Mapping[StorageKey, KeyState]) -> list[KeyChange]:
+        """Return the changes. If a record was reaped, its last entry shows whether it expired."""
+        expiries = {entry.key: entry.expired_ms for _, entry in self._entries}
+        changes = [state.change for state in delivered.values() if state.change]
+        for index, (key, kind, state, _) in enumerate(changes):
+            is_reaped = kind is ChangeKind.DELETE and not state.timestamp
+            if is_reaped and 0 < expiries.get(key, 0) <= self.cursor.time_ms:
+                expired = state._replace(expires_ms=expiries[key])
+                changes[index] = KeyChange(key, ChangeKind.EXPIRED, expired)
+        return changes
 
     def fingerprints(self, delivered: Mapping[StorageKey, KeyState]) -> list[int]:
         """Return the fingerprints to remember. They are those of the states that were read, because

@@ -30,8 +30,16 @@ from kvnode.core.replica.journal_format import (
 from kvnode.core.replica.leaves import fingerprint
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.hlc import HybridClock
-from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, decode, expiry_of
-from kvnode.core.versions.types.table import type_of
+from kvnode.core.versions.paxos_note import is_proposal
+from kvnode.core.versions.record import (
+    DELETED,
+    FOREVER,
+    UNDECIDED,
+    decode,
+    expiry_of,
+    only_extension,
+)
+from kvnode.core.versions.types.table import ruling_proposal, type_of
 from kvproto.typed_keys import MEMBER_MARK
 
 BLOCK_ENTRIES = 128
@@ -72,6 +80,22 @@ def _last_passed(expiries: Sequence[int], time_ms: int) -> int:
     return last
 
 
+def _expired_at(key: StorageKey, data: bytes, expiries: Sequence[int], time_ms: int) -> int:
+    """Return when a record's last value expired, or 0 if it is deleted or has a value at a time."""
+    if expiries:
+        return last if (last := max(expiries)) <= time_ms else 0
+    return proposed_expiry(key, data)
+
+
+def proposed_expiry(key: StorageKey, data: bytes) -> int:
+    """Return the expiry time in the conditional write that a valid record shows, or else 0."""
+    if (extension := only_extension(data)) is not None and not is_proposal(extension):
+        return 0
+    record = decode(key, data, is_verified=True)
+    proposal = record.versions[0] if extension else ruling_proposal(record)
+    return 0 if proposal is None else proposal.expires_ms
+
+
 def _is_internal(key: StorageKey) -> bool:
     """Return whether a key holds a part of a large value, a lease, or a sorted set's index."""
     return is_part(key) or key.startswith(_SORTED_SET_INDEX, sort_part_at(key))
@@ -100,7 +124,7 @@ class Journal:
     """Collects the keys that change in a turn, and adds them to the turn's write batch."""
 
     __slots__ = (
-        "_clock", "_discarded", "_saved", "end", "expired_until", "id", "keyspaces",
+        "_clock", "_discarded", "_expired", "_saved", "end", "expired_until", "id", "keyspaces",
         "pending", "scanned_until", "written_turn",
     )  # fmt: skip
 
@@ -120,6 +144,8 @@ class Journal:
         """The time up to which the last complete expiry scan went."""
         self._clock = clock
         self._discarded: list[bytes] = []
+        self._expired: dict[tuple[StorageKey, int], int] = {}
+        """The times of the pending entries that report an expiry, by key and fingerprint."""
         self._saved = (0, 0)
         """The stored values of `expired_until` and `scanned_until`."""
 
@@ -183,7 +209,9 @@ class Journal:
             expiries = _expiries(key, new)
             state = fingerprint(key, new) ^ _last_passed(expiries, self.expired_until)
             # Votes can change the winner of a conflict, but a fingerprint does not cover them.
-            self.add(key, 0 if is_open else state)
+            self.add(key, state := 0 if is_open else state)
+            if expired_ms := _expired_at(key, new, expiries, self.expired_until):
+                self._expired[key, state] = expired_ms
             self._move_timers(keyspace, key, _expiries(key, old), expiries)
 
     def on_copied(self, key: StorageKey, data: bytes) -> None:
@@ -200,12 +228,15 @@ class Journal:
         if (keyspace := self.keyspace_for(key)) and (expiries := _expiries(key, old)):
             if keyspace.backfill_from or max(expiries) > self.scanned_until:
                 self.add(key, 0)
+                # The reaper may be ahead of the scan. Readers ignore a time that has not passed.
+                self._expired[key, 0] = _expired_at(key, old, expiries, FOREVER - 1)
             self._move_timers(keyspace, key, expiries, ())
 
     def add_if_expired(self, key: StorageKey, data: bytes) -> None:
         """Journal a key if one of its values has expired by `expired_until`."""
-        if _last_passed(_expiries(key, data), self.expired_until):
-            self.add(key, state_fingerprint(key, data, self.expired_until))
+        if _last_passed(expiries := _expiries(key, data), self.expired_until):
+            self.add(key, state := state_fingerprint(key, data, self.expired_until))
+            self._expired[key, state] = _expired_at(key, data, expiries, self.expired_until)
 
     # ---- timers (kvnode.core.journal.expiry) ---------------------------------------------
 
@@ -255,11 +286,13 @@ class Journal:
                 some = keys[start : start + BLOCK_ENTRIES]
                 keyspace.last = self.end = self.end + len(some)
                 key = block_key(name, self.end)
-                block = encode_block(time, some, states[start : start + BLOCK_ENTRIES])
+                block = encode_block(
+                    time, some, states[start : start + BLOCK_ENTRIES], self._expired
+                )
                 keyspace.size += len(key) + len(block)
                 changes.append((_META, key, block))
             extent = KEYSPACE_STATE.pack(keyspace.trimmed, keyspace.last, keyspace.size)
             changes.append((_META, STATE + name, extent + keyspace.backfill_from))
             changes += keyspace.timers
             keyspace.timers = []
-        self.pending, self.written_turn = {}, turn
+        self.pending, self._expired, self.written_turn = {}, {}, turn

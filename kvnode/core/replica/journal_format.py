@@ -8,8 +8,8 @@ would keep earlier releases from opening the store.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
-from itertools import accumulate, count, pairwise
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise
 
 from kvnode.core.journal_messages import JournalEntry
 from kvnode.core.keys import StorageKey
@@ -24,6 +24,7 @@ KEYSPACE_STATE = struct.Struct("<QQQ")
 _BLOCKS = JOURNAL + b"block/"
 _TIMERS = JOURNAL + b"timer/"
 _HEADER = struct.Struct("<QH")
+_EXPIRY = struct.Struct("<HQ")
 
 
 def timer_key(keyspace: bytes, time_ms: int, key: bytes = b"") -> bytes:
@@ -56,18 +57,29 @@ def block_time(block: bytes) -> int:
     return int.from_bytes(block[:8], "little")
 
 
-def encode_block(time: int, keys: Sequence[StorageKey], fingerprints: Sequence[int]) -> bytes:
-    """Encode entries with consecutive positions."""
+def encode_block(
+    time: int,
+    keys: Sequence[StorageKey],
+    fingerprints: Sequence[int],
+    expiries: Mapping[tuple[StorageKey, int], int],
+) -> bytes:
+    """Encode entries with consecutive positions. `expiries` is indexed by key and fingerprint."""
     size = len(keys)
     numbers = struct.pack(f"<QH{size}Q{size}I", time, size, *fingerprints, *map(len, keys))
-    return numbers + b"".join(keys)
+    block = numbers + b"".join(keys)
+    if expiries:
+        times = map(expiries.get, zip(keys, fingerprints, strict=True))
+        block += b"".join([_EXPIRY.pack(index, ms) for index, ms in enumerate(times) if ms])
+    return block
 
 
 def decode_block(name: bytes, block: bytes) -> Iterator[JournalEntry]:
     """Iterate over the entries of the block that is stored under the key `name`."""
     time, size = _HEADER.unpack_from(block)
     numbers = struct.unpack_from(f"<{size}Q{size}I", block, _HEADER.size)
-    bounds = pairwise(accumulate(numbers[size:], initial=_HEADER.size + 12 * size))
-    positions = count(last_position(name) - size + 1)
-    for position, fingerprint, (start, end) in zip(positions, numbers, bounds, strict=False):
-        yield JournalEntry(position, time, fingerprint, StorageKey(block[start:end]))
+    bounds = [*accumulate(numbers[size:], initial=_HEADER.size + 12 * size)]
+    expiries = dict(_EXPIRY.iter_unpack(block[bounds[-1] :]))
+    first = last_position(name) - size + 1
+    for index, (start, end) in enumerate(pairwise(bounds)):
+        key = StorageKey(block[start:end])
+        yield JournalEntry(first + index, time, numbers[index], key, expiries.get(index, 0))

@@ -6,6 +6,7 @@ subscribers reads the whole feed, and delivers only to its own connections.
 Invariants:
 - No feed is read unless its keyspace announces expiries and a subscription could match them.
 - The feed can repeat a change. An expiry that is still remembered is not announced again.
+- Repairs and transfers journal old expiries again. None from before a consumer began is announced.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from kvnode.redis.cluster.relay import Relay
 from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.requests import FeedRequest
+from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.peers.publications import Publication
 
 log = logging.getLogger(__name__)
@@ -68,13 +70,15 @@ class ExpiryAnnouncer:
             self._fail(bug)
 
     async def _consume(self, name: str) -> None:
-        cursor = b""
+        cursor, since_ms = b"", wall_ms()
         while True:
             request = FeedRequest(name, cursor=cursor, wait_ms=_WAIT_MS)
             page = await self._feeds.changes(request, ANYBODY, is_internal=True)
             if not isinstance(page, Failure):
                 cursor, delivered = page.cursor, asyncio.Event()
-                self._relay.receive([*self._messages(name, page.changes)], delivered.set)
+                since_ms = min(since_ms, wall_ms())  # The clock may have been set back.
+                recent = (each for each in page.changes if each.state.expires_ms >= since_ms)
+                self._relay.receive([*self._messages(name, recent)], delivered.set)
                 await delivered.wait()
             elif cursor and page.code in (ErrorCode.CURSOR_EXPIRED, ErrorCode.INVALID_REQUEST):
                 log.info("expiry_notifications_restarted keyspace=%s why=%s", name, page.message)

@@ -43,21 +43,25 @@ def encode_journal_response(row: peer_pb2.JournalResponse, response: JournalResp
     row.trimmed, row.end, row.reached = response.trimmed, response.end, response.reached
     row.expired_until, row.will_wake = response.expired_until, response.will_wake
     if response.entries:
-        positions, times, fingerprints, keys = zip(*response.entries, strict=True)
+        positions, times, fingerprints, keys, expiries = zip(*response.entries, strict=True)
         row.position.extend(positions)
         row.time.extend(times)
         row.fingerprint.extend(fingerprints)
         row.key.extend(keys)
+        row.expired_ms.extend(expiries)
 
 
 def decode_journal_response(row: peer_pb2.JournalResponse) -> JournalResponse:
     """Decode a response. Raise ValueError if its columns are inconsistent or invalid."""
     keys = [*map(StorageKey, row.key)]
-    if not len(keys) == len(row.position) == len(row.time) == len(row.fingerprint):
+    columns = row.position, row.time, row.fingerprint, row.expired_ms
+    if any(len(column) != len(keys) for column in columns):
         raise ValueError("a journal response has parallel lists of different lengths")
     if not all(map(is_storage_key, keys)):
         raise ValueError("a journal response has a key that is not in the storage key format")
-    entries = tuple(map(JournalEntry, row.position, row.time, row.fingerprint, keys))
+    entries = tuple(
+        map(JournalEntry, row.position, row.time, row.fingerprint, keys, row.expired_ms)
+    )
     return JournalResponse(
         row.id, Status(row.status), row.journal_id, row.trimmed, row.end, row.expired_until,
         entries, row.reached, row.will_wake,

@@ -333,5 +333,5 @@ def test_the_watch_command_prints_json_lines_and_continues_from_its_file(trio, d
     db.drop_keyspace(space.name)
     wait_for_topology(db)
     assert "dropped" in run(trio, *words, status=1)
-    file.write_text("")
-    assert "malformed" in run(trio, *words, status=2)
+    file.write_text("?")
+    assert "cursor: the cursor is malformed" in run(trio, *words, status=2)

@@ -194,14 +194,16 @@ async def test_expiries_of_every_type_are_announced_once_and_also_after_a_flush(
 
 
 @pytest.mark.threshold("kvnode.redis.cluster.expiries.REMEMBERED_EXPIRIES", lowered=True)
-async def test_repeats_in_the_feed_are_dropped_while_they_are_remembered(site, monkeypatch):
+async def test_remembered_expiries_and_those_before_the_subscription_are_dropped(site, monkeypatch):
     def expiry(key, expires_ms):
         state = GetResult(0, None, b"", 1, 0, None, expires_ms)
         return KeyChange(encode_key("default", key), ChangeKind.EXPIRED, state)
 
-    a, b, a_again = expiry(b"a", 1), expiry(b"b", 1), expiry(b"a", 2)
+    a, b, a_again = expiry(b"a", 5), expiry(b"b", 5), expiry(b"a", 6)
+    old = expiry(b"old", 4)
+    monkeypatch.setattr(expiries, "wall_ms", lambda: 5)
     pages = asyncio.Queue()
-    pages.put_nowait(ChangesResult(0, (a, b, a, a_again, b, a), b"next", True, False))
+    pages.put_nowait(ChangesResult(0, (old, a, b, a, a_again, b, a), b"next", True, False))
     monkeypatch.setattr(expiries, "REMEMBERED_EXPIRIES", 2)
     monkeypatch.setattr(site.clients.feeds, "changes", lambda *_, **__: pages.get())
     _, subscriber = await subscribed(site, "Ex")

@@ -457,8 +457,9 @@ class Counter(Crdt[CounterState]):
 
     def from_put(self, version: Version) -> CounterState:
         """Return a counter state that starts from this put or delete, and resets no increments."""
-        value = None if version.is_tombstone else version.value
-        base = CounterBase(version.timestamp, version.write_id, value, version.expires_ms)
+        if version.is_tombstone:  # Its expiry time, if any, must not end concurrent increments.
+            return CounterState(CounterBase(version.timestamp, version.write_id, None))
+        base = CounterBase(version.timestamp, version.write_id, version.value, version.expires_ms)
         return CounterState(base)
 
 

@@ -231,3 +231,35 @@ def test_a_cursor_survives_its_encoding_and_a_truncated_one_is_refused():
     for length in range(1, len(whole)):
         consumer.cursor = whole[:length]
         assert consumer.page().code is ErrorCode.INVALID_REQUEST
+
+
+@pytest.mark.slow
+def test_a_delete_at_the_trimmed_position_is_delivered_or_expires_the_cursor():
+    cluster = feed_cluster(feed_s=5)
+    cluster.put(KEY, b"v")
+    prompt, late = Consumer(cluster), Consumer(cluster)
+    journals = [cluster[n].node.replica.journal.keyspaces[b"default"] for n in cluster.running]
+    cluster.advance(4)
+    cluster.run(cluster.write_request(Delete()))
+    cluster.advance(3)
+    assert {(each.trimmed, each.last) for each in journals} == {(1, 2)}
+    assert kinds(prompt.catch_up()) == [ChangeKind.DELETE]
+    cluster.advance(4)
+    assert {each.trimmed for each in journals} == {2}
+    assert prompt.catch_up() == []
+    assert late.page().code is ErrorCode.CURSOR_EXPIRED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_cursor", [False, True])
+@pytest.mark.parametrize(("dead", "named"), [((4, 5), (4, 5)), ((5,), (2, 5))])
+def test_a_late_member_is_named_only_if_the_dead_ones_do_not_explain_the_failure(
+    has_cursor, dead, named
+):
+    cluster = feed_cluster(5)
+    consumer = Consumer(cluster)
+    consumer.cursor = consumer.cursor if has_cursor else b""
+    cluster.stop(*dead)
+    cluster.drops = lambda _s, receiver, m: receiver == 2 and isinstance(m, JournalRequest)
+    causes = ", ".join(f"n{number} does not respond" for number in named)
+    assert consumer.page().message == f"the feed cannot read enough journals: {causes}"

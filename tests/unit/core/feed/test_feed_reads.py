@@ -11,10 +11,14 @@ from kvnode.core.jobs.failures import JobName
 from kvnode.core.messages import ErrorCode, Failure, ReplicaRead, ReplicaWrite, WriteKind
 from kvnode.core.ring.topology import Resolve, Transfer, TransferStage
 from kvnode.core.versions.hlc import timestamp
-from kvnode.core.writes.put import Put
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.header import Header
+from kvnode.core.writes.join import Join
+from kvnode.core.writes.put import Delete, Put
 from kvproto.conditional import Action, Condition, Verdict
+from kvproto.typed_keys import KeyType
 from tests.support.core.cluster import Cluster, nothing
-from tests.support.core.conditional import PARTITION, attempt, call, result_of
+from tests.support.core.conditional import PARTITION, attempt, call, purge, result_of
 from tests.support.core.feed import Consumer, feed_cluster, key, values
 from tests.unit.core.builders import KEY
 
@@ -200,3 +204,65 @@ def test_a_crashing_projection_applies_each_event_of_competing_appenders_once():
         appended.append(b"%d" % winner)
     project(consumer.catch_up())
     assert applied == appended
+
+
+def expiries(consumer, **fields):
+    return [(change.kind, change.state.expires_ms) for change in consumer.catch_up(**fields)]
+
+
+@pytest.mark.parametrize("was_typed", [False, True])
+@pytest.mark.parametrize("ahead_ms", [0, 20_000])
+def test_a_conditional_write_is_reported_as_expired_after_a_paxos_read(ahead_ms, was_typed):
+    cluster = feed_cluster()
+    if was_typed:
+        header = Header().create(KeyType.HASH, timestamp(cluster.wall_ms), cluster.wall_ms)
+        cluster.run(cluster.write_request(Join.of(COUNTER, COUNTER.empty._replace(header=header))))
+        cluster.run(cluster.write_request(Delete()))
+    consumers, expires_ms = [Consumer(cluster), Consumer(cluster)], cluster.wall_ms + 500
+    call(cluster, Action.PUT, Condition.ABSENT, b"v", ttl_ms=500)
+    proposer, other, _ = cluster.replicas()
+    skew(cluster, proposer, ahead_ms)
+    if not ahead_ms:
+        cluster.advance(2)
+    assert call(cluster, Action.READ, to=proposer).value is None
+    # An increment that meets the tombstone does not expire with it.
+    assert COUNTER.state_of(cluster[proposer].record().versions).base.expires_ms == 0
+    for consumer in consumers:
+        assert expiries(consumer, to=other) == [(ChangeKind.EXPIRED, expires_ms)]
+    call(cluster, Action.PUT, Condition.ABSENT, b"v", ttl_ms=500)
+    call(cluster, Action.DELETE, Condition.PRESENT)
+    cluster.advance(2)
+    assert expiries(consumers[0]) == [(ChangeKind.DELETE, 0)]
+
+
+@pytest.mark.parametrize("history", ["plain", "conditional", "unscanned", "deleted"])
+def test_a_reaped_key_is_reported_as_expired_unless_it_was_deleted(history):
+    cluster = feed_cluster()
+    consumer, expires_ms = Consumer(cluster), cluster.wall_ms + 200
+    cluster.run(cluster.write_request(Put(b"v", expires_ms)))
+    cluster.advance(0.3 if history == "unscanned" else 2)
+    if history == "conditional":
+        call(cluster, Action.READ)
+    if history == "deleted":
+        cluster.put(KEY, b"again")
+        cluster.run(cluster.write_request(Delete()))
+    for number in cluster.running:
+        purge(cluster, number)
+    cluster.advance(2)
+    assert not copies(cluster)
+    expected = (ChangeKind.DELETE, 0) if history == "deleted" else (ChangeKind.EXPIRED, expires_ms)
+    assert expiries(consumer) == [expected]
+
+
+@pytest.mark.parametrize("down", [1, 2, 3])
+def test_an_expiry_is_delivered_once_although_a_replica_is_down_and_returns(down):
+    cluster = feed_cluster()
+    consumer, expires_ms = Consumer(cluster), cluster.wall_ms + 500
+    cluster.run(cluster.write_request(Put(b"v", expires_ms)))
+    assert expiries(consumer) == [(ChangeKind.PUT, expires_ms)]
+    cluster.stop(down)
+    cluster.advance(2)
+    assert expiries(consumer) == [(ChangeKind.EXPIRED, expires_ms)]
+    cluster.restart(down)
+    cluster.advance(2)
+    assert expiries(consumer) == []

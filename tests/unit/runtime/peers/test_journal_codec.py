@@ -26,7 +26,9 @@ def test_journal_requests_round_trip():
 
 
 def test_journal_responses_and_wakes_round_trip():
-    full = JournalResponse(1, Status.DONE, TOP, 2, 9, 4, (JournalEntry(5, 6, TOP, KEY),), 7, True)
+    full = JournalResponse(
+        1, Status.DONE, TOP, 2, 9, 4, (JournalEntry(5, 6, TOP, KEY, 3),), 7, True
+    )
     responses = [full, JournalResponse(2, Status.UNPROVEN), JournalWake(FILTER)]
     columns = peer_pb2.ExchangeTells()
     codec.encode_exchange_responses(columns, responses)
@@ -40,6 +42,7 @@ def test_a_journal_request_without_shards_is_rejected():
 
 @pytest.mark.parametrize("fault", [{"status": 99}, {"time": []}, {"key": [b"no storage key"]}])
 def test_a_malformed_journal_response_is_rejected(fault):
-    row = {"position": [1], "time": [1], "fingerprint": [1], "key": [KEY]} | fault
+    row = {"position": [1], "time": [1], "fingerprint": [1], "key": [KEY], "expired_ms": [0]}
+    row |= fault
     with pytest.raises(codec.BadExchange):
         codec.decode_exchange_responses(peer_pb2.ExchangeTells(journals=[row]))
