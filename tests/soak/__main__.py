@@ -93,6 +93,7 @@ JOBS = (
     Job("one-way cut", ("tests/cluster/faults/test_cut_off.py",)),
     Job("listing", ("tests/cluster/faults/test_reading_all.py",)),
     Job("change feed", ("tests/cluster/faults/test_feed_consumers.py",)),
+    Job("eviction", ("tests/cluster/faults/test_cache_eviction.py",)),
     Job("key browser", ("tests/cluster/monitoring/test_key_browser_page.py",)),
     Job("large collection", ("tests/cluster/thresholds/test_collections.py",)),
     Job("size thresholds", (
