@@ -31,7 +31,7 @@ from kvnode.core.settings import Limits
 EVICTION_DELAY_US = 20_000
 """How long reads and writes accumulate before the job handles them together."""
 WARM_UP_US = 1_000_000
-"""How long a new process only learns which keys are read and which peers are up."""
+"""For how long after its first contact a process only learns of reads and of healthy peers."""
 _REQUESTS_MAX = 512
 _CLAIMS_MAX = 8_192
 _SCANS_AT_ONCE = 16
@@ -67,8 +67,8 @@ class Evictor(Service):
     """Evicts keys from the partitions whose first healthy replica this node is."""
 
     __slots__ = (
-        "_begins_at", "_caches", "_coordinator", "_evictions", "_now", "_recency", "_replica",
-        "_reports_at", "_view", "runner",
+        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer", "_now", "_recency",
+        "_replica", "_reports_at", "_view", "runner",
     )  # fmt: skip
 
     job = JobName.EVICTION
@@ -87,6 +87,7 @@ class Evictor(Service):
         self._evictions: Counter[str] = Counter()
         self._view: tuple[int, list[NodeNumber]] = (0, [])
         """The epoch and the healthy members for which the shares were computed."""
+        self._has_met_peer = False
         self._now = self._begins_at = self._reports_at = 0
 
     def figures(self, keyspace: Keyspace) -> CacheFigures:
@@ -104,6 +105,12 @@ class Evictor(Service):
         """Note the reads that a peer has answered."""
         self._recency.note(request.hashes, tick.wall_ms)
 
+    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+        """Send a peer the reads that it has missed. After the first contact, wait for its own."""
+        self._recency.report_latest(peer, tick)
+        if not self._has_met_peer:
+            self._has_met_peer, self._begins_at = True, tick.now + WARM_UP_US
+
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Pass a scan's result to its task."""
         self.runner.on_result(event.id, event)
@@ -115,6 +122,8 @@ class Evictor(Service):
     def next_wake(self) -> Instant | None:
         """Return when a report is due or a wait ends. The node wakes the job after writes."""
         times = [self._reports_at] if self._coordinator.usage.unreported else []
+        if self._replica.live_bytes.keyspaces:
+            times.append(self._begins_at)
         for cache in self._caches.values():
             times += (cache.samples_at, min(cache.postponed.values(), default=0))
         return min([Instant(at) for at in times if at > self._now], default=None) if times else None
@@ -122,13 +131,12 @@ class Evictor(Service):
     def on_time(self, tick: Tick) -> None:
         """Report reads, continue the tasks, and start as many removals as the excess needs."""
         self._now = tick.now
-        self._begins_at = self._begins_at or tick.now + WARM_UP_US
         if self._coordinator.usage.unreported and tick.now >= self._reports_at:
             self._reports_at = tick.now + EVICTION_DELAY_US
             self._recency.report(tick)
         counts = self._replica.live_bytes.keyspaces
         self.runner.run(tick)
-        if counts or self._caches:
+        if (counts or self._caches) and tick.now >= self._begins_at:
             self._follow(counts)
             for name, cache in self._caches.items():
                 self._evict(cache, counts[name])
@@ -144,7 +152,7 @@ class Evictor(Service):
         for name, count in counts.items():
             if count.keyspace.evict is Evict.LRU:
                 sample = Sample(count.keyspace.stored, self._recency)
-                cache = before.get(name) or _Cache(sample, samples_at=self._begins_at)
+                cache = before.get(name) or _Cache(sample)
                 cache.share = share_of(self._replica.number, topology, count.keyspace, healthy)
                 cache.candidates.clear()
                 self._caches[name] = cache

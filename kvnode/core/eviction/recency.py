@@ -8,7 +8,8 @@ Writes need no entry, because a record has their timestamps.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Sequence
 from zlib import crc32
 
 from kvnode.core.background_messages import KeysUsed
@@ -19,25 +20,28 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.replica import Replica
 
 _SLOTS = 1 << 21
+_LATEST_READS = 32_768
 
 
 class Recency:
     """The times of the latest reads of the keys that this node replicates."""
 
-    __slots__ = ("_coordinator", "_replica", "_times")
+    __slots__ = ("_coordinator", "_latest", "_replica", "_times")
 
     def __init__(self, replica: Replica, coordinator: Coordinator) -> None:
         self._replica, self._coordinator = replica, coordinator
         self._times = array("Q")
         """The slots, which are allocated when the first read is noted."""
+        self._latest: deque[int] = deque(maxlen=_LATEST_READS)
 
     def read_ms(self, key: StorageKey) -> int:
         """Return when a key was last read, in ms since 1970, or 0 if no read is known."""
         return self._times[crc32(key) % _SLOTS] if self._times else 0
 
-    def note(self, hashes: Iterable[int], wall_ms: int) -> None:
+    def note(self, hashes: Sequence[int], wall_ms: int) -> None:
         """Record that the keys with these hashes have just been read."""
         times = self._times = self._times or array("Q", [0]) * _SLOTS
+        self._latest.extend(hashes)
         for each in hashes:
             times[each % _SLOTS] = wall_ms
 
@@ -52,7 +56,13 @@ class Recency:
         for node, used in hashes.items():
             if node == replica.number:
                 self.note(used, tick.wall_ms)
-            elif coordinator.is_healthy(node) and replica.peer_levels.supports(
-                node, FeatureLevel.SIZE_LIMITS
-            ):
-                tick.out.send(node, KeysUsed(tuple(used)))
+            elif coordinator.is_healthy(node):
+                self._send(node, used, tick)
+
+    def report_latest(self, peer: int, tick: Tick) -> None:
+        """Repeat the latest reads to a peer that has been away, and may have restarted."""
+        self._send(peer, [*dict.fromkeys(self._latest)], tick)
+
+    def _send(self, peer: int, hashes: Sequence[int], tick: Tick) -> None:
+        if hashes and self._replica.peer_levels.supports(peer, FeatureLevel.SIZE_LIMITS):
+            tick.out.send(peer, KeysUsed(tuple(hashes)))

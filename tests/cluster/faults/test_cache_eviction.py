@@ -41,7 +41,7 @@ def usage(nodes, keyspace, field):
     """Return one of a keyspace's metrics from each running node."""
     series = f'kvnode_keyspace_{field}{{keyspace="{keyspace}"}} '
     path = f"/metrics?name[]=kvnode_keyspace_{field}"
-    pages = [nodes.node(name).page(path) for name in nodes.running]
+    pages = [nodes._node(name).page(path) for name in nodes.running]
     return [float(page.partition(series)[2].split()[0]) for page in pages]
 
 

@@ -220,6 +220,20 @@ def test_eviction_goes_on_while_a_node_is_down_and_its_old_values_do_not_return(
 
 
 @slow
+def test_a_restarted_node_learns_from_its_peers_which_keys_were_read():
+    cluster = cache()
+    cluster.put(KEY, VALUE)
+    fill(cluster, range(60))
+    cluster.get(KEY)
+    cluster.advance(1)
+    cluster.restart(cluster.replicas(KEY)[0])
+    lower_limit(cluster, 2_000)
+    cluster.advance(2)
+    assert max(sizes(cluster)) <= 2_000
+    assert has(cluster, KEY)
+
+
+@slow
 def test_eviction_resumes_when_a_write_quorum_is_reachable_again():
     cluster = cache()
     fill(cluster, range(10))

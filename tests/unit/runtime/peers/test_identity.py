@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kvnode.core.background_messages import BackgroundRequests, KeysUsed
 from kvnode.core.batch import Family
 from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.messages import TopologyChanged
@@ -344,6 +345,17 @@ def test_peer_cannot_advance_the_clock_beyond_the_allowed_skew() -> None:
     identity = start(FaultyEngine())
     identity.take(peer_pb2.PeerFrame(hlc=(wall_ms() + 3_600_000) << 16))
     assert identity.begin_frame(with_topology=False).hlc >> 16 < wall_ms() + 61_000
+
+
+def test_a_report_of_used_keys_is_accepted_from_an_older_epoch() -> None:
+    identity = start(FaultyEngine())
+    frame, event = (
+        identity.begin_frame(with_topology=False),
+        BackgroundRequests(2, [KeysUsed((7,))]),
+    )
+    frame.epoch -= 1
+    assert identity.reject_stale(frame, event) == []
+    assert event.requests == [KeysUsed((7,))]
 
 
 def new(name: str = "n1", **how: Any) -> NodeIdentity:
