@@ -18,9 +18,9 @@ from tests.support.workloads.feed_consumer import Consumer
 
 pytestmark = pytest.mark.slow
 
-KEYS, VALUE_BYTES = scaled(600, soak=20_000), 1_000
+KEYS, VALUE_BYTES = scaled(280, soak=20_000), 1_000
 LIMIT = KEYS * VALUE_BYTES
-WRITERS, BATCH = 3, scaled(10, soak=100)
+WRITERS, BATCH = 3, scaled(20, soak=100)
 HOT = [f"hot:{number}" for number in range(10)]
 WITHIN_S = scaled(60, soak=600)
 
