@@ -6,7 +6,7 @@ Invariants:
   the same operation could otherwise still succeed.
 - Each write's version exceeds the previous version and the horizon, whatever the clock says.
 - A value that has expired is removed by a change of state, so that a proposer with a slower clock
-  cannot find it again. Its expiry time stays, so that the change feed can report the cause.
+  cannot find it again.
 """
 
 from __future__ import annotations
@@ -50,7 +50,12 @@ class AppliedBatch(NamedTuple):
 
 
 def apply_batch(
-    state: Register, batch: Sequence[Attempt], *, now_ms: int, default_ttl_ms: int
+    state: Register,
+    batch: Sequence[Attempt],
+    *,
+    now_ms: int,
+    default_ttl_ms: int,
+    has_feed: bool = False,
 ) -> AppliedBatch:
     """Apply the attempts in order.
 
@@ -59,10 +64,12 @@ def apply_batch(
         batch: The attempts.
         now_ms: The proposer's wall-clock time.
         default_ttl_ms: The keyspace's TTL, or 0 if it has none.
+        has_feed: Whether a removed value's expiry time stays, so that the change feed can report
+            the cause. Nodes before 0.4.0, which a feed excludes, would apply it to increments.
     """
     before, results = state, []
     if is_expired(state, now_ms):
-        state = state._replace(value=None)
+        state = state._replace(value=None, expires_ms=state.expires_ms if has_feed else 0)
     for attempt in batch:
         state, result = _apply(state, attempt, now_ms, default_ttl_ms)
         results.append(result)

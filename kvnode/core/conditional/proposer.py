@@ -369,6 +369,7 @@ class KeyProposer:
             [call.attempt for call in round_.calls[: round_.size]],
             now_ms=site.now_ms,
             default_ttl_ms=1_000 * (keyspace.ttl_s or 0),
+            has_feed=bool(keyspace.feed_s),
         )
         if not applied.is_changed and not is_prepared:
             return False  # Only a quorum can confirm that this node's ballot is still current.

@@ -52,7 +52,7 @@ class Register(NamedTuple):
     version: int
     """The timestamp of the last write, also if the key is absent. Later writes exceed it."""
     expires_ms: int
-    """When the value expires or, if the key is absent, when it expired. Otherwise 0."""
+    """When the value expires, or 0. With a change feed, it stays after the value has expired."""
     horizon: int
     receipts: bytes
 

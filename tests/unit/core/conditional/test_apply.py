@@ -137,3 +137,10 @@ def test_keep_ttl_applies_the_ttl_only_to_an_absent_or_expired_key(state, ttl_ms
     put = attempt(1, PUT, value=b"new", ttl_ms=ttl_ms, keep_ttl=True)
     after = run(state, put, default_ttl_ms=900).state
     assert (after.value, after.expires_ms) == (b"new", expires_ms)
+
+
+@pytest.mark.parametrize(("has_feed", "kept_ms"), [(False, 0), (True, 5)])
+def test_an_expired_value_leaves_its_expiry_time_only_for_a_feed(has_feed, kept_ms):
+    before = Register(b"v", 1, 5, 0, b"")
+    state = apply_batch(before, [], now_ms=6, default_ttl_ms=0, has_feed=has_feed).state
+    assert (state.value, state.expires_ms) == (None, kept_ms)
