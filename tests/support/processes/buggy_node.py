@@ -19,6 +19,7 @@ from kvnode.core.antientropy.exchange_runner import ExchangeRunner
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
 from kvnode.core.conflicts.settler import Settler
+from kvnode.core.eviction.evictor import Evictor
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
@@ -46,6 +47,7 @@ COMPONENTS = {
     JobName.TREE_REBUILD: TreeRebuilder,
     JobName.SUMMARIES: SummaryCache,
     JobName.FEED: ExpiryScan,
+    JobName.EVICTION: Evictor,
 }
 """The bug that is named after a job deletes all of the node's data, and then raises an exception.
 If the node used anything from that turn, the data would be gone."""
