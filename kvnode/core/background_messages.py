@@ -273,6 +273,26 @@ class PrunedResponse(NamedTuple):
 # ---- eviction -------------------------------------------------------------------------------
 
 
+class Victim(NamedTuple):
+    """A key to evict, unless it was written after `written_ms`."""
+
+    key: StorageKey
+    written_ms: int
+    size: int
+    """The bytes that the eviction is expected to free."""
+
+
+class EvictKeys(NamedTuple):
+    """Requests that the first healthy replica of some keys evicts them."""
+
+    victims: tuple[Victim, ...]
+
+    @property
+    def id(self) -> int:
+        """Return the request id 0, which marks a message that gets no response."""
+        return 0
+
+
 class KeysUsed(NamedTuple):
     """Notifies a replica that clients have just read some of its keys."""
 
@@ -295,6 +315,7 @@ EXCHANGE_REQUESTS = (
     SliceRequest,
     JournalRequest,
     KeysUsed,
+    EvictKeys,
 )
 EXCHANGE_RESPONSES = (
     RootsResponse,
@@ -306,7 +327,9 @@ EXCHANGE_RESPONSES = (
 )
 SettleRequest = StateRequest | LogLosers | Prune | KeepLosers
 SettleResponse = StateResponse | LoggedResponse | PrunedResponse
-BackgroundRequest = ExchangeRequest | SettleRequest | SliceRequest | JournalRequest | KeysUsed
+BackgroundRequest = (
+    ExchangeRequest | SettleRequest | SliceRequest | JournalRequest | KeysUsed | EvictKeys
+)
 BackgroundResponse = (
     ExchangeResponse | SettleResponse | SliceResponse | JournalResponse | JournalWake
 )
@@ -323,7 +346,7 @@ def refuse(request: BackgroundRequest) -> BackgroundResponse | None:
             return HashesResponse(request.id, is_known=False, hashes=())
         case KeysRequest():
             return KeysResponse(request.id, False, (), (), is_last=False, covered=b"")
-        case TakeOver() | KeysUsed():
+        case TakeOver() | KeysUsed() | EvictKeys():
             return None
         case StateRequest():
             return StateResponse(request.id, is_known=False, actor=0, is_same=False, record=b"")

@@ -17,6 +17,7 @@ from typing import NamedTuple, NewType
 from kvnode.core.background_messages import (
     BackgroundRequests,
     BackgroundResponses,
+    EvictKeys,
     ExchangeRequest,
     ExchangeResponse,
     KeysUsed,
@@ -177,6 +178,7 @@ PeerMessage = (
     | JournalResponse
     | JournalWake
     | KeysUsed
+    | EvictKeys
     | Ballot
     | MemberStatus
 )

@@ -929,6 +929,7 @@ class ExchangeAsks(_message.Message):
     TAKE_OVER_FIELD_NUMBER: _builtins.int
     JOURNALS_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
+    EVICT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def roots(self) -> _containers.RepeatedCompositeFieldContainer[Global___AskRoots]: ...
     @_builtins.property
@@ -945,6 +946,10 @@ class ExchangeAsks(_message.Message):
     def used(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeysUsed]:
         """Never sent to a release before 0.4.0."""
 
+    @_builtins.property
+    def evict(self) -> _containers.RepeatedCompositeFieldContainer[Global___EvictKeys]:
+        """Never sent to a release before 0.4.0."""
+
     def __init__(
         self,
         *,
@@ -954,14 +959,47 @@ class ExchangeAsks(_message.Message):
         take_over: _abc.Iterable[Global___TakeOver] | None = ...,
         journals: _abc.Iterable[Global___JournalRequest] | None = ...,
         used: _abc.Iterable[Global___KeysUsed] | None = ...,
+        evict: _abc.Iterable[Global___EvictKeys] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "take_over", b"take_over", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evict", b"evict", "hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "take_over", b"take_over", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExchangeAsks: _TypeAlias = ExchangeAsks  # noqa: Y015
+
+@_typing.final
+class EvictKeys(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    WRITTEN_MS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def written_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """A key that was written later stays."""
+
+    @_builtins.property
+    def size(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The bytes that the eviction is expected to free."""
+
+    def __init__(
+        self,
+        *,
+        key: _abc.Iterable[_builtins.bytes] | None = ...,
+        written_ms: _abc.Iterable[_builtins.int] | None = ...,
+        size: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "size", b"size", "written_ms", b"written_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EvictKeys: _TypeAlias = EvictKeys  # noqa: Y015
 
 @_typing.final
 class KeysUsed(_message.Message):

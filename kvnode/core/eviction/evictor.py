@@ -1,32 +1,35 @@
 """The eviction job, which decides when this node evicts keys, and how many.
 
-The job keeps nothing on disk and agrees on nothing with other nodes. If two nodes both take
-themselves for a partition's first healthy replica, at worst too many keys are evicted. It is not
+A node that exceeds its limit chooses among all keys that it holds, and has each evicted by its
+leader. The job keeps nothing on disk and agrees on nothing with other nodes. It is not
 throttled, because it must keep up with the writers. See docs/internals/eviction.md.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from kvnode.core.background_messages import KeysUsed
+from kvnode.core.background_messages import EvictKeys, KeysUsed, Victim
+from kvnode.core.eviction.leaders import Leaders
 from kvnode.core.eviction.recency import Recency
 from kvnode.core.eviction.removal import Remover
 from kvnode.core.eviction.runner import RETRY_US, Runner, Steps
-from kvnode.core.eviction.sampling import Candidate, Sample
-from kvnode.core.eviction.shares import Share, share_of
+from kvnode.core.eviction.sampling import Candidate, Sample, is_bookkeeping
+from kvnode.core.features import FeatureLevel
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
-from kvnode.core.keys import StorageKey
+from kvnode.core.keys import Partition, StorageKey, is_member, is_part, keyspace_of
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.live_bytes import KeyspaceBytes
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Evict, Keyspace
 from kvnode.core.settings import Limits
+from kvproto.token import token_bytes
 
 EVICTION_DELAY_US = 20_000
 """How long reads and writes accumulate before the job handles them together."""
@@ -52,7 +55,8 @@ class _Cache:
     """The state of eviction in one keyspace."""
 
     sample: Sample
-    share: Share = field(default_factory=Share)
+    partitions: list[Partition] = field(default_factory=list)
+    """The partitions that this node holds, in the order in which it samples them."""
     candidates: deque[Candidate] = field(default_factory=deque)
     scanners: int = 0
     samples_at: int = 0
@@ -64,15 +68,15 @@ class _Cache:
 
 
 class Evictor(Service):
-    """Evicts keys from the partitions whose first healthy replica this node is."""
+    """Evicts keys while this node exceeds a limit, and at the request of other replicas."""
 
     __slots__ = (
-        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer", "_now", "_recency",
-        "_replica", "_reports_at", "_view", "runner",
+        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer", "_leaders", "_now",
+        "_recency", "_replica", "_reports_at", "_view", "runner",
     )  # fmt: skip
 
     job = JobName.EVICTION
-    serves = (KeysUsed,)
+    serves = (KeysUsed, EvictKeys)
     needs_disk_space = False  # The coordinator refuses the deletes for which there is no space.
 
     def __init__(
@@ -81,12 +85,13 @@ class Evictor(Service):
         super().__init__(registry)
         self._replica, self._coordinator = replica, coordinator
         self._recency = Recency(replica, coordinator)
+        self._leaders = Leaders(replica, coordinator)
         window = min(_REQUESTS_MAX, limits.operations_in_flight // 4 + 1)
         self.runner = Runner(replica, coordinator, self._new_id, registry.wake, window)
         self._caches: dict[bytes, _Cache] = {}
         self._evictions: Counter[str] = Counter()
         self._view: tuple[int, list[NodeNumber]] = (0, [])
-        """The epoch and the healthy members for which the shares were computed."""
+        """The epoch and the healthy members to which the caches were last adapted."""
         self._has_met_peer = False
         self._now = self._begins_at = self._reports_at = 0
 
@@ -101,9 +106,12 @@ class Evictor(Service):
         """Return the record that a removal is about to examine."""
         return Needs(self.runner.keys_for(message.id))
 
-    def on_request(self, sender: NodeNumber, request: KeysUsed, tick: Tick) -> None:
-        """Note the reads that a peer has answered."""
-        self._recency.note(request.hashes, tick.wall_ms)
+    def on_request(self, sender: NodeNumber, request: KeysUsed | EvictKeys, tick: Tick) -> None:
+        """Note the reads that a peer has answered, or start the evictions that it requests."""
+        if isinstance(request, KeysUsed):
+            self._recency.note(request.hashes, tick.wall_ms)
+        else:
+            self._lead(request.victims, tick)
 
     def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         """Send a peer the reads that it has missed. After the first contact, wait for its own."""
@@ -123,7 +131,7 @@ class Evictor(Service):
         """Return when a report is due or a wait ends. The node wakes the job after writes."""
         times = [self._reports_at] if self._coordinator.usage.unreported else []
         if self._replica.live_bytes.keyspaces:
-            times.append(self._begins_at)
+            times += (self._begins_at, self.runner.resumes_at())
         for cache in self._caches.values():
             times += (cache.samples_at, min(cache.postponed.values(), default=0))
         return min([Instant(at) for at in times if at > self._now], default=None) if times else None
@@ -141,9 +149,26 @@ class Evictor(Service):
             for name, cache in self._caches.items():
                 self._evict(cache, counts[name])
             self.runner.run(tick)
+        while self._leaders.unsent:
+            leader, victims = self._leaders.unsent.popitem()
+            if leader == self._replica.number:
+                self._lead(victims, tick)
+            elif self._replica.peer_levels.supports(leader, FeatureLevel.SIZE_LIMITS):
+                tick.out.send(leader, EvictKeys(tuple(victims)))
+
+    def _lead(self, victims: Iterable[Victim], tick: Tick) -> None:
+        """Start the requested evictions that are not in flight already."""
+        counts = self._replica.live_bytes.keyspaces
+        self._follow(counts)
+        for victim in victims:
+            cache = self._caches.get(name := keyspace_of(victim.key).encode())
+            if cache and victim.key not in cache.claims and len(cache.claims) < _CLAIMS_MAX:
+                steps = self._remover(counts[name]).remove_requested(victim)
+                self._start(cache, counts[name], victim.key, victim.size, steps)
+        self.runner.run(tick)
 
     def _follow(self, counts: dict[bytes, KeyspaceBytes]) -> None:
-        """Compute the shares again if the topology or the health of a member has changed."""
+        """Adapt the caches if the topology or the health of a member has changed."""
         topology, is_healthy = self._replica.topology, self._coordinator.is_healthy
         healthy = [member.number for member in topology.members if is_healthy(member.number)]
         if self._view == (topology.epoch, healthy):
@@ -153,34 +178,63 @@ class Evictor(Service):
             if count.keyspace.evict is Evict.LRU:
                 sample = Sample(count.keyspace.stored, self._recency)
                 cache = before.get(name) or _Cache(sample)
-                cache.share = share_of(self._replica.number, topology, count.keyspace, healthy)
+                cache.partitions = self._partitions(count.keyspace)
                 cache.candidates.clear()
                 self._caches[name] = cache
 
+    def _partitions(self, keyspace: Keyspace) -> list[Partition]:
+        """Return this node's partitions in an order of its own, so that partial samples differ."""
+        topology, node = self._replica.topology, self._replica.number
+        every = map(Partition, range(1 << topology.partition_bits))
+        held = [each for each in every if node in topology.holders(each, keyspace.copies)]
+        return sorted(held, key=lambda each: token_bytes(keyspace.name, b"%d %d" % (node, each)))
+
+    def _remover(self, count: KeyspaceBytes) -> Remover:
+        are_all_up = len(self._view[1]) == len(self._replica.topology.members)
+        shared = self._recency, self._leaders, self._evictions
+        return Remover(self._replica, count.keyspace, *shared, are_all_up=are_all_up)
+
+    def _start(
+        self, cache: _Cache, count: KeyspaceBytes, key: StorageKey, size: int, steps: Steps[None]
+    ) -> None:
+        cache.claims[key] = size
+        self.runner.start(count.keyspace, steps, partial(self._on_removed, cache, key))
+
     def _evict(self, cache: _Cache, count: KeyspaceBytes) -> None:
+        limit = count.keyspace.max_bytes
         for key in [key for key, until in cache.postponed.items() if until <= self._now]:
-            del cache.postponed[key], cache.claims[key]
+            del cache.postponed[key]
+            if (size := cache.claims.pop(key)) > limit or is_part(key):
+                count.bulky[key] = size
             cache.candidates.clear()  # The key is older than all of these.
         count.expire(self._replica.wall_ms)
-        excess = cache.share.excess(count) - sum(cache.claims.values())
+        if count.total <= limit:
+            return
+        # Partitions that have moved away still count until they are cleared.
+        held = sum([count.partitions.get(partition, 0) for partition in cache.partitions])
+        # After partial samples the other replicas choose other keys, which free space here too.
+        weight = count.keyspace.n if cache.sample.is_partial else 1
+        postponed = sum([cache.claims[key] for key in cache.postponed])
+        excess = held - limit - postponed - weight * (sum(cache.claims.values()) - postponed)
         most = min(_CLAIMS_MAX, self.runner.window + len(cache.postponed))
-        are_all_up = len(self._view[1]) == len(self._replica.topology.members)
-        remover = Remover(
-            self._replica, count.keyspace, self._recency, self._evictions, are_all_up=are_all_up
-        )
-        while excess > 0 and cache.candidates and len(cache.claims) < most:
-            used_ms, key, size = candidate = cache.candidates.popleft()
-            is_led = self._replica.trees.partition_of(key) in cache.share.led
-            if is_led and not 0 < used_ms < self._recency.read_ms(key):
-                cache.claims[key] = size
-                excess -= size
-                on_end = partial(self._on_removed, cache, key)
-                self.runner.start(count.keyspace, remover.remove(candidate), on_end)
+        remover = self._remover(count)
+        while excess > 0 and (count.bulky or cache.candidates) and len(cache.claims) < most:
+            if count.bulky:
+                key, size = count.bulky.popitem()
+                stays = is_member(key) or is_bookkeeping(key)
+                steps = remover.remove_oversized(key)
+            else:
+                _, key, size = candidate = cache.candidates.popleft()
+                stays = remover.is_read_again(candidate)
+                steps = remover.remove(candidate)
+            if not stays and key not in cache.claims:
+                excess -= weight * size
+                self._start(cache, count, key, size, steps)
         if excess > 0 and not (cache.candidates or cache.scanners or self._now < cache.samples_at):
-            cache.sample.begin(cache.share.led, self._replica.topology.partition_bits)
+            cache.sample.begin(cache.partitions, self._replica.topology.partition_bits)
             cache.scanners = _SCANS_AT_ONCE
             for _ in range(_SCANS_AT_ONCE):
-                on_end = partial(self._on_sampled, cache)
+                on_end = partial(self._on_sampled, cache, limit)
                 self.runner.start(count.keyspace, self._scan(cache.sample), on_end)
 
     def _scan(self, sample: Sample) -> Steps[None]:
@@ -189,10 +243,10 @@ class Evictor(Service):
             (result,) = yield [scan]
             scan = sample.add(scan, result, self._replica.wall_ms)
 
-    def _on_sampled(self, cache: _Cache, delay_us: int) -> None:
+    def _on_sampled(self, cache: _Cache, limit: int, delay_us: int) -> None:
         cache.scanners -= 1
         if not cache.scanners:
-            cache.candidates = cache.sample.end(cache.claims)
+            cache.candidates = cache.sample.end(cache.postponed, limit)
             cache.samples_at = self._now + (EVICTION_DELAY_US if cache.candidates else RETRY_US)
 
     def _on_removed(self, cache: _Cache, key: StorageKey, delay_us: int) -> None:

@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections import Counter
 from itertools import islice
 
+from kvnode.core.background_messages import Victim
 from kvnode.core.batch import Family, is_end
+from kvnode.core.eviction.leaders import Leaders
 from kvnode.core.eviction.protection import is_protected
 from kvnode.core.eviction.recency import Recency
-from kvnode.core.eviction.runner import LocalRead, Postponed, QuorumRead, Steps, Write
+from kvnode.core.eviction.runner import LocalRead, Pause, Postponed, QuorumRead, Steps, Write
 from kvnode.core.eviction.sampling import Candidate, manifest_in, written_ms
 from kvnode.core.keys import StorageKey, called, encode_key, is_part, is_plain, members_of
 from kvnode.core.messages import Scan
@@ -33,7 +35,7 @@ from kvnode.core.versions.types.table import (
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Delete
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict, decode_result
-from kvproto.parts import Card, card_key_of, card_of
+from kvproto.parts import Card, card_key_of, card_of, first_part_of
 
 DELETES_PER_STEP = 64
 """The number of members or parts that are deleted together. More take further steps."""
@@ -42,23 +44,30 @@ MANIFEST_WAIT_MS = 60_000
 UPLOAD_MS = 3_600_000
 """How long an upload may take before its parts can be evicted."""
 _UPLOAD_POLL_US = 10_000_000
+_POLLS_US = tuple(10_000 << doublings for doublings in range(8))
+"""The pauses between the checks for a delete that another node is expected to make."""
+
+
+def _value_bytes(record: Record) -> int:
+    return max([len(version.value) for version in record.versions], default=0)
 
 
 class Remover:
     """Creates the removals of one keyspace's keys."""
 
-    __slots__ = ("_are_all_up", "_evictions", "_keyspace", "_recency", "_replica")
+    __slots__ = ("_are_all_up", "_evictions", "_keyspace", "_leaders", "_recency", "_replica")
 
     def __init__(
         self,
         replica: Replica,
         keyspace: Keyspace,
         recency: Recency,
+        leaders: Leaders,
         evictions: Counter[str],
         *,
         are_all_up: bool,
     ) -> None:
-        self._are_all_up = are_all_up
+        self._are_all_up, self._leaders = are_all_up, leaders
         self._replica, self._keyspace = replica, keyspace
         self._recency, self._evictions = recency, evictions
 
@@ -69,8 +78,70 @@ class Remover:
         if is_absence(record, self._replica.wall_ms):
             if has_header(record):
                 yield from self._remove_members(key)
-        elif max(written_ms(record), self._recency.read_ms(key)) <= candidate.used_ms:
-            yield from (self._remove_owner if is_part(key) else self._remove_key)(key, record)
+        elif written_ms(record) <= candidate.used_ms and not self.is_read_again(candidate):
+            yield from self._evict(key, record, candidate.size)
+
+    def is_read_again(self, candidate: Candidate) -> bool:
+        """Return whether a read since the sample saves a key. No read saves an oversized key."""
+        used_ms, key, size = candidate
+        return 0 < used_ms < self._recency.read_ms(key) and size <= self._keyspace.max_bytes
+
+    def remove_oversized(self, key: StorageKey) -> Steps[None]:
+        """Evict the value that a record holds or is a part of, if it exceeds the whole limit."""
+        (record,) = yield [LocalRead(key)]
+        if is_absence(record, self._replica.wall_ms):
+            return
+        size = len(called(key)) + _value_bytes(record)
+        if size > self._keyspace.max_bytes or (
+            is_part(key) and (yield from self._is_owner_oversized(key, record))
+        ):
+            yield from self._evict(key, record, size)
+
+    def remove_requested(self, victim: Victim) -> Steps[None]:
+        """Evict a key as its leader, unless this node has a later write than the requester."""
+        (record,) = yield [LocalRead(victim.key)]
+        is_live = not is_absence(record, self._replica.wall_ms)
+        if is_live and written_ms(record) <= victim.written_ms:
+            yield from self._remove_key(victim.key, record)
+
+    def _evict(self, key: StorageKey, record: Record, size: int) -> Steps[None]:
+        """Have a key evicted by its leader, and end only when its space on this node is free."""
+        if is_part(key):
+            yield from self._remove_owner(key, record)
+            return
+        if is_protected(record, self._replica.wall_ms):
+            return
+        requested, read_ms = None, self._recency.read_ms(key)
+        for delay_us in _POLLS_US:
+            if (leader := self._leaders.of(key, self._keyspace.n)) == self._replica.number:
+                break
+            if leader != requested:
+                self._leaders.request(requested := leader, Victim(key, written_ms(record), size))
+            if (yield from self._changes(key, record, delay_us)):
+                yield from self._await_remainder(key, record)
+                return
+        # This node is the leader, or the leader lacks this record or has not got the request.
+        if not self.is_read_again(Candidate(max(read_ms, written_ms(record)), key, size)):
+            yield from self._remove_key(key, record)
+
+    def _changes(self, key: StorageKey, record: Record, *delays_us: int) -> Steps[bool]:
+        """Check the local record after each delay, and return whether it has been written."""
+        for delay_us in delays_us:
+            yield [Pause(delay_us)]
+            (current,) = yield [LocalRead(key)]
+            if current.versions != record.versions:
+                return True
+        return False
+
+    def _await_remainder(self, key: StorageKey, record: Record) -> Steps[None]:
+        """End when the members or parts of a key that its leader has deleted are gone too."""
+        if has_header(record):
+            yield from self._remove_members(key)
+        for name in self._cards_in(key, record):
+            for delay_us in _POLLS_US:
+                yield [Pause(delay_us)]
+                if (yield from self._card(name)) is None:
+                    break
 
     def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
         if is_protected(record, self._replica.wall_ms):
@@ -122,7 +193,7 @@ class Remover:
     def _remove_members(self, key: StorageKey) -> Steps[None]:
         """Delete the members of an absent key. The cleanup job would wait for all nodes."""
         (record,) = yield [LocalRead(key)]
-        if not is_absence(record, self._replica.wall_ms):
+        if not (is_absence(record, self._replica.wall_ms) and has_header(record)):
             return
         if COUNTER.state_of(record.versions).ruling_header():
             # The key has only expired or been emptied, so its watermark is not final.
@@ -153,15 +224,36 @@ class Remover:
 
     # ---- large values --------------------------------------------------------------------
 
+    def _is_owner_oversized(self, part: StorageKey, record: Record) -> Steps[bool]:
+        """Return whether a part's value exceeds the limit, or may once it has been uploaded."""
+        name, limit = card_key_of(called(part)), self._keyspace.max_bytes
+        if (card := (yield from self._card(name))) is None:
+            return False
+        if part == (last_key := self._key(card.last_part(name))):
+            (record,) = yield [QuorumRead(self._key(first_part_of(name)))]
+        part_bytes = _value_bytes(record)
+        size = card.count * part_bytes
+        if size - part_bytes < limit < size:  # The last part, which may be shorter, decides.
+            (last,) = yield [QuorumRead(last_key)]
+            size -= part_bytes - (_value_bytes(last) or part_bytes)
+        return size > limit
+
     def _remove_owner(self, part: StorageKey, record: Record) -> Steps[None]:
         """Evict the large value to which a part belongs, or the parts that no value refers to."""
         name = card_key_of(called(part))
         if (card := (yield from self._card(name))) is None:
-            raise Postponed(_UPLOAD_POLL_US)
+            yield from self._postpone(part, record)
+            return
         key, last_key = self._key(card.key), self._key(card.last_part(name))
         owner, last = yield [QuorumRead(key), QuorumRead(last_key)]
         if name in self._cards_in(key, owner):
-            yield from self._remove_key(key, owner)
+            leader = self._leaders.of(key, self._keyspace.n)
+            self._leaders.request(leader, Victim(key, written_ms(owner), 0))
+            if not (yield from self._changes(part, record, *_POLLS_US)):
+                (current,) = yield [QuorumRead(key)]
+                if current.versions != owner.versions:
+                    raise Postponed
+                yield from self._remove_key(key, owner)
             return
         # While a member is unreachable, the manifest may be in a hint that no read can find.
         if last.versions and self._are_all_up:
@@ -169,8 +261,14 @@ class Remover:
         else:
             ends_ms = written_ms(record) + UPLOAD_MS
         if self._replica.wall_ms < ends_ms:
+            yield from self._postpone(part, record)
+        else:
+            yield from self._remove_parts(name, card)
+
+    def _postpone(self, part: StorageKey, record: Record) -> Steps[None]:
+        """Postpone a part without a manifest, unless another removal is just deleting it."""
+        if not (yield from self._changes(part, record, *_POLLS_US)):
             raise Postponed(_UPLOAD_POLL_US)
-        yield from self._remove_parts(name, card)
 
     def _remove_parts(self, name: bytes, card: Card) -> Steps[None]:
         for keys in (card.parts(name), iter([name])):

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from heapq import heappop, heappush
 from typing import Any, NamedTuple, TypeVar
 
 from kvnode.core.jobs.service import NewId, Tick
@@ -56,6 +57,12 @@ class Write(NamedTuple):
     timestamp: int
 
 
+class Pause(NamedTuple):
+    """Requests a delay. It must be the only request of its step."""
+
+    delay_us: int
+
+
 class Postponed(Exception):
     """A task cannot be completed now."""
 
@@ -64,7 +71,7 @@ class Postponed(Exception):
 
 
 _Result = TypeVar("_Result")
-_Request = LocalRead | QuorumRead | Write | Scan
+_Request = LocalRead | QuorumRead | Write | Scan | Pause
 Steps = Generator[Sequence[_Request], Any, _Result]
 
 
@@ -83,7 +90,7 @@ class Runner:
     """The tasks in flight. A task ends as postponed if one of its requests fails."""
 
     __slots__ = (
-        "_coordinator", "_new_id", "_ready", "_replica", "_wake", "awaited", "window",
+        "_coordinator", "_new_id", "_paused", "_ready", "_replica", "_wake", "awaited", "window",
     )  # fmt: skip
 
     def __init__(
@@ -97,6 +104,8 @@ class Runner:
         self._replica, self._coordinator = replica, coordinator
         self._new_id, self._wake = new_id, wake
         self._ready: deque[_Task] = deque()
+        self._paused: list[tuple[int, int, _Task]] = []
+        """A heap of tasks by the end of their pause. They do not count towards the window."""
         self.awaited: dict[int, tuple[_Task, int]] = {}
         """For each outstanding request, its task and its index in the task's step."""
         self.window = window
@@ -105,6 +114,10 @@ class Runner:
     def start(self, keyspace: Keyspace, steps: Steps[None], on_end: Callable[[int], None]) -> None:
         """Add a task. `on_end` receives the microseconds by which it was postponed, or 0."""
         self._ready.append(_Task(keyspace, steps, on_end))
+
+    def resumes_at(self) -> int:
+        """Return when the next pause ends, or 0 if no task is paused."""
+        return self._paused[0][0] if self._paused else 0
 
     def keys_for(self, request_id: int) -> list[StorageKey]:
         """Return the keys whose records must be fetched for the turn of a request's result."""
@@ -124,6 +137,8 @@ class Runner:
 
     def run(self, tick: Tick) -> None:
         """Take the next step of each task that has its results."""
+        while self._paused and self._paused[0][0] <= tick.now:
+            self._ready.append(heappop(self._paused)[2])
         while True:
             for result in tick.out.clients.pop(EVICTION_SESSION, ()):
                 self.on_result(result.id, None if isinstance(result, Failure) else result)
@@ -177,6 +192,10 @@ class Runner:
                     r = max(keyspace.r, keyspace.n - keyspace.w + 1)
                     get = ClientGet(number, key, keyspace, r, deadline, NOTHING_SEEN, b"", False)
                     self._coordinator.read_record(get, partial(self._on_record, number))
+                case Pause(delay_us):
+                    del self.awaited[number]
+                    task.results = []
+                    heappush(self._paused, (tick.now + delay_us, number, task))
                 case Scan():
                     tick.out.scans.append(request._replace(id=number))
 

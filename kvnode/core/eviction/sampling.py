@@ -65,7 +65,7 @@ def manifest_in(value: bytes) -> Manifest | None:
 class Sample:
     """The sampling of one keyspace."""
 
-    __slots__ = ("_bytes", "_found", "_recency", "_stored", "_todo")
+    __slots__ = ("_bytes", "_found", "_recency", "_stored", "_todo", "is_partial")
 
     def __init__(self, stored: str, recency: Recency) -> None:
         self._stored, self._recency = stored, recency
@@ -73,6 +73,8 @@ class Sample:
         """The ranges of storage keys to read. Each reaches to the end of a partition."""
         self._found: dict[StorageKey, Candidate] = {}
         self._bytes = 0
+        self.is_partial = False
+        """Whether the last sample ended before it had covered all keys."""
 
     def begin(self, partitions: Sequence[Partition], bits: int) -> None:
         """Start a sample of these partitions."""
@@ -104,10 +106,11 @@ class Sample:
             self._todo.appendleft((last + b"\x00", scan.end))
         return self.next_scan()
 
-    def end(self, excluded: Container[StorageKey]) -> deque[Candidate]:
-        """End the sample, and return its least recently used keys, oldest first."""
+    def end(self, excluded: Container[StorageKey], max_bytes: int) -> deque[Candidate]:
+        """End the sample, and return its keys above `max_bytes`, followed by its oldest keys."""
         found = sorted(one for one in self._found.values() if one.size and one.key not in excluded)
-        self._found, self._bytes = {}, 0
+        found.sort(key=lambda one: one.size <= max_bytes)
+        self._found, self._bytes, self.is_partial = {}, 0, bool(self._todo)
         # Of a partial sample, only the oldest quarter is likely to be old among all keys.
         return deque(found[: len(found) // 4 + 1] if self._todo else found)
 
@@ -131,10 +134,11 @@ class Sample:
         if is_member(key):
             if owner := self._found.get(StorageKey(key[: sort_part_at(key)])):
                 self._found[owner.key] = owner._replace(size=owner.size + size)
-        elif size and not (is_part(key) and _is_bookkeeping(called(key))):
+        elif size and not is_bookkeeping(key):
             self._found[key] = Candidate(max(used_ms, self._recency.read_ms(key)), key, size)
             self._bytes += len(data)
 
 
-def _is_bookkeeping(hidden_key: bytes) -> bool:
-    return is_card_key(hidden_key) or is_lease_key(hidden_key)
+def is_bookkeeping(key: StorageKey) -> bool:
+    """Return whether a key holds a card or a lease, which are never chosen for eviction."""
+    return is_part(key) and (is_card_key(called(key)) or is_lease_key(called(key)))

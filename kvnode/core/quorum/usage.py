@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 
-from kvnode.core.keys import StorageKey, is_member, is_part
+from kvnode.core.keys import StorageKey, is_entry, is_member, is_part
 from kvnode.core.messages import ClientGet
 from kvnode.core.ring.topology import Evict, Keyspace
+from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 
 OWN_SESSIONS = 1 << 62
 """Sessions from this number on, and session 0, belong to the node itself and not to a client."""
@@ -37,6 +38,14 @@ class Usage:
             (self.hits if is_hit else self.misses)[get.keyspace.name] += 1
         if is_hit:
             self.on_use(session, get.key, get.keyspace)
+
+    def on_page(self, session: int, request: ClientList, page: ListResult) -> None:
+        """Note the entries that a range read of one collection returns. Other scans are no use."""
+        has_one_token = request.span.start[:8] == request.span.end[:8]
+        if has_one_token and request.what in (ScanDetail.KEYS, ScanDetail.ITEMS):
+            for listed in page.listed:
+                if is_entry(listed.key) and not is_member(listed.key):
+                    self.on_use(session, listed.key, request.keyspace)
 
     def on_use(self, session: int, key: StorageKey, keyspace: Keyspace) -> None:
         """Note a use of a key that may leave the timestamp of its value unchanged."""

@@ -22,8 +22,8 @@ from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.keys import Partition, StorageKey, partition_of_key
-from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.keys import Partition, StorageKey, is_part, partition_of_key
+from kvnode.core.ring.topology import Evict, Keyspace, Topology
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.layout import META, TOMBSTONE, metadata_end
 from kvnode.core.versions.record import FOREVER, decode
@@ -33,6 +33,7 @@ TOTALS, TOTALS_END = b"live bytes ", b"live bytes!"
 _AFTER_ALL = b"\xff" * 9
 """Sorts after every storage key."""
 _LIFETIME_BITS = 7
+_BULKY_MAX = 4_096
 _CLOCK_STEP_MS = 2_000
 """If the clock is set back by more than this, the values that seemed expired are counted again."""
 
@@ -80,8 +81,8 @@ class KeyspaceBytes:
     """The live bytes of one keyspace on this node."""
 
     __slots__ = (
-        "_bits", "_changed", "_cursor", "_expiring", "_times", "keyspace", "now_ms", "partitions",
-        "tombstones", "total",
+        "_bits", "_changed", "_cursor", "_expiring", "_times", "bulky", "keyspace", "now_ms",
+        "partitions", "tombstones", "total",
     )  # fmt: skip
 
     def __init__(self, keyspace: Keyspace, partition_bits: int) -> None:
@@ -90,6 +91,10 @@ class KeyspaceBytes:
         """The bytes in all partitions. This is an estimate until `is_counted`."""
         self.now_ms = 0
         """The time up to which expired values have been subtracted."""
+        self.bulky: dict[StorageKey, int] = {}
+        """The sizes of the latest records whose values may exceed the whole limit. The evictor
+        takes them from here, because a sample would find them too late.
+        """
         self._bits = partition_bits
         self.restart()
 
@@ -126,6 +131,11 @@ class KeyspaceBytes:
             if self._changed is not None:
                 self._changed[key] = _sizes(key, new)
         self.total = max(0, self.total + change)
+        is_growth = change > 0 and self.keyspace.evict is Evict.LRU
+        if is_growth and new and (len(new) > self.keyspace.max_bytes or is_part(key)):
+            self.bulky[key] = live_size(key, new, self.now_ms)
+            if len(self.bulky) > _BULKY_MAX:
+                del self.bulky[next(iter(self.bulky))]
 
     def on_cleared(self, partition: Partition) -> None:
         """Subtract a partition whose records have all been removed."""

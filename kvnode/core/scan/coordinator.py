@@ -250,7 +250,10 @@ class ScanCoordinator:
         failure = page.failure
         if failure is not None and page.has_moved and failure.code not in _PERMANENT_ERRORS:
             failure = None  # Return the partial page. The next page retries the rest of the range.
-        self._out.pages.append((SessionId(page.session), failure or page.result()))
+        result = failure or page.result()
+        if page.request.keyspace.max_bytes and not isinstance(result, Failure):
+            self._coordinator.usage.on_page(page.session, page.request, result)
+        self._out.pages.append((SessionId(page.session), result))
 
     def _drop_parts(self, page: ScanPage) -> None:
         for part in page.parts:

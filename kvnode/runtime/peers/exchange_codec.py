@@ -11,6 +11,7 @@ from typing import Any, TypeVar, assert_never
 
 from kvnode.core.antientropy.closing import PAXOS_REPORT_BYTES
 from kvnode.core.background_messages import (
+    EvictKeys,
     ExchangeRequest,
     ExchangeResponse,
     HashesRequest,
@@ -24,6 +25,7 @@ from kvnode.core.background_messages import (
     RootsRequest,
     RootsResponse,
     TakeOver,
+    Victim,
 )
 from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
@@ -46,7 +48,7 @@ from kvnode.runtime.peers.slice_codec import (
 from kvproto import peer_pb2
 
 ItemT = TypeVar("ItemT")
-_Request = ExchangeRequest | SliceRequest | JournalRequest | KeysUsed
+_Request = ExchangeRequest | SliceRequest | JournalRequest | KeysUsed | EvictKeys
 _Response = ExchangeResponse | SliceResponse | JournalResponse | JournalWake
 _VERDICTS = tuple(RootComparison)
 _LIST_MAX = 65_536
@@ -85,6 +87,9 @@ def encode_exchange_requests(columns: peer_pb2.ExchangeAsks, requests: Sequence[
                 encode_journal_request(columns.journals.add(), request)
             case KeysUsed(hashes):
                 columns.used.add(hash=hashes)
+            case EvictKeys(victims):
+                names, times, sizes = zip(*victims, strict=True)
+                columns.evict.add(key=names, written_ms=times, size=sizes)
             case _:
                 assert_never(request)
 
@@ -114,11 +119,19 @@ def decode_exchange_requests(
         TakeOver(o.id, Partition(o.partition), o.report, o.proven) for o in columns.take_over
     ]
     requests += [KeysUsed(_bounded(each.hash)) for each in columns.used]
+    requests += map(_decode_evict_keys, columns.evict)
     try:
         requests += map(decode_journal_request, columns.journals)
     except ValueError as exc:
         raise BadExchange(str(exc)) from exc
     return requests
+
+
+def _decode_evict_keys(row: peer_pb2.EvictKeys) -> EvictKeys:
+    _rows(row.key, row.written_ms, row.size)
+    if not row.key or not all(map(is_storage_key, row.key)):
+        raise BadExchange("a key to evict is missing or is not in the storage key format")
+    return EvictKeys(tuple(map(Victim, map(StorageKey, row.key), row.written_ms, row.size)))
 
 
 def _decode_keys_request(row: peer_pb2.AskKeys) -> KeysRequest:
@@ -211,6 +224,8 @@ def payload(message: _Request | _Response) -> int:
             return sum(16 + len(answer.report) + len(answer.paxos) for answer in answers)
         case TakeOver():
             return len(message.report)
+        case EvictKeys():
+            return sum(16 + len(victim.key) for victim in message.victims)
         case KeysUsed():
             return 4 * len(message.hashes)
         case HashesResponse():

@@ -42,6 +42,7 @@ from kvnode.core.background_messages import (
     BackgroundRequest,
     BackgroundRequests,
     BackgroundResponse,
+    EvictKeys,
     KeysUsed,
     RootsRequest,
     refuse,
@@ -554,7 +555,7 @@ class NodeIdentity:
             return False
         if isinstance(request, JournalRequest):
             return False  # A journal belongs to its node, whichever partitions the node has.
-        if isinstance(request, KeysUsed):
+        if isinstance(request, KeysUsed | EvictKeys):
             return False
         lines = request.lines if isinstance(request, RootsRequest) else (request,)
         return any(self._ownership.since(line.partition) > epoch for line in lines)

@@ -7,14 +7,15 @@ from dataclasses import replace
 import pytest
 
 from kvclient._calls.lock_state import LockState
-from kvnode.core.background_messages import KeysUsed
+from kvnode.core.background_messages import EvictKeys, KeysUsed
 from kvnode.core.eviction import sampling
 from kvnode.core.eviction.removal import DELETES_PER_STEP, MANIFEST_WAIT_MS, UPLOAD_MS
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.keys import encode_key
+from kvnode.core.keys import encode_key, head_of
 from kvnode.core.messages import Instant, PutResult, ReplicaRead, ReplicaWrite
 from kvnode.core.recount import Recount
 from kvnode.core.ring.topology import Evict
+from kvnode.core.scan_messages import KeyRange, ScanDetail
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header
@@ -29,6 +30,7 @@ from kvproto.reserved import LEASE_KEY_MARK
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.core.cluster import nothing
 from tests.support.core.conditional import call, conditional_cluster
+from tests.support.core.scans import scan_all
 from tests.unit.core.builders import DEFAULT
 
 slow = pytest.mark.slow
@@ -115,7 +117,7 @@ def test_a_read_counts_as_use_whichever_node_answers_it(path):
         fill(cluster, range(start, start + 10))
     assert has(cluster, KEY)
     assert not has(cluster, key(b"unread"))
-    assert 3_200 <= max(sizes(cluster)) <= 4_800
+    assert 3_200 <= max(sizes(cluster)) <= 4_000
 
 
 @slow
@@ -299,12 +301,12 @@ def test_a_typed_key_goes_whole_and_alone_while_a_node_is_down():
     assert sum(figures(cluster, "evictions")) == 1
 
 
-def upload(cluster, parts=8):
+def upload(cluster, parts=8, name=b"k"):
     """Store the card and some of the eight parts of a large value, and return its manifest."""
     manifest = Manifest(size=8_000, part_bytes=1_000, name=bytes(32))
-    cluster.put(key(manifest.card(b"k")), Card(count=8, key=b"k").encoded())
+    cluster.put(key(manifest.card(name)), Card(count=8, key=name).encoded())
     for index in range(parts):
-        cluster.put(key(manifest.part(b"k", index)), bytes(1_000))
+        cluster.put(key(manifest.part(name, index)), bytes(1_000))
     return manifest.encoded()
 
 
@@ -331,3 +333,69 @@ def test_parts_without_a_manifest_go_only_once_their_upload_must_have_ended(part
     assert sizes(cluster) == before
     cluster.advance(15)
     assert not any(sizes(cluster))
+
+
+@slow
+@pytest.mark.parametrize("members", [3, 5])
+def test_a_value_of_half_the_limit_displaces_only_old_keys_and_no_node_stays_above_it(members):
+    cluster = cache(5_000, members)
+    fill(cluster, range(90))
+    assert max(sizes(cluster)) == 5_000
+    cluster.put(KEY, bytes(2_499))
+    cluster.advance(1)
+    assert all(has(cluster, name) for name in (KEY, *map(key, range(65, 90))))
+    assert max(sizes(cluster)) == 5_000
+    assert sum(figures(cluster, "evictions")) == sum(not has(cluster, key(n)) for n in range(90))
+
+
+@slow
+def test_a_node_evicts_by_itself_if_its_requests_to_the_leader_are_lost():
+    cluster = cache(1_000, members=5)
+    cluster.drops = lambda _, receiver, message: isinstance(message, EvictKeys)
+    fill(cluster, range(30))
+    assert max(sizes(cluster)) > 1_000
+    cluster.advance(4)
+    assert max(sizes(cluster)) == 1_000
+
+
+@slow
+def test_a_range_read_counts_as_use_of_the_entries_that_it_returns():
+    cluster = cache(2_000)
+    entries = [key(b"c", name) for name in (b"a", b"b", b"c")]
+    for entry in entries:
+        cluster.put(entry, VALUE)
+    span = KeyRange(entries[0], entries[2], head_of(DEFAULT.stored), is_plain=False)
+    for start in range(0, 30, 10):
+        scan_all(cluster, span, keyspace=cluster.topology.keyspaces[0], what=ScanDetail.ITEMS)
+        fill(cluster, range(start, start + 10))
+    assert [has(cluster, entry) for entry in entries] == [True, True, False]
+
+
+@slow
+def test_as_many_large_values_stay_as_fit_and_each_eviction_counts_once():
+    cluster = cache(28_000)
+    names = [b"v%d" % number for number in range(5)]
+    for name in names:
+        cluster.put(key(name), upload(cluster, name=name))
+        cluster.advance(1)
+    assert [has(cluster, key(name)) for name in names] == [False, False, True, True, True]
+    assert sum(figures(cluster, "evictions")) == 2
+
+
+@slow
+@pytest.mark.parametrize("members", [3, 5])
+@pytest.mark.parametrize("has_parts", [False, True])
+def test_a_value_above_the_whole_limit_goes_first_and_alone(members, has_parts):
+    cluster = cache(2_000, members)
+    fill(cluster, range(40))
+    before = sizes(cluster)
+    value = upload(cluster) if has_parts else bytes(2_001)
+    cluster.advance(15)
+    cluster.put(KEY, value)
+    cluster.get(KEY)
+    cluster.advance(15)
+    assert not has(cluster, KEY)
+    # The card and the manifest of a large value need space as any small key does.
+    assert all(
+        0 <= old - new <= 200 * has_parts for old, new in zip(before, sizes(cluster), strict=True)
+    )

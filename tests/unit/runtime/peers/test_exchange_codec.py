@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.core.antientropy.closing import PaxosReport
 from kvnode.core.background_messages import (
+    EvictKeys,
     ExchangeRequest,
     ExchangeResponse,
     HashesRequest,
@@ -19,6 +20,7 @@ from kvnode.core.background_messages import (
     RootsRequest,
     RootsResponse,
     TakeOver,
+    Victim,
 )
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.replica.paxos_marks import Marks
@@ -53,6 +55,7 @@ REQUESTS: list[ExchangeRequest] = [
     KeysRequest(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
     KeysUsed((0, 0xFFFF_FFFF)),
+    EvictKeys((Victim(encode_key("default", b"k"), 1 << 41, 100),)),
 ]
 RESPONSES: list[ExchangeResponse] = [
     RootsResponse(
