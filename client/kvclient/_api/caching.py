@@ -31,6 +31,7 @@ from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient.bounds import KEY_BYTES
 from kvclient.errors import (
+    InvalidRequest,
     LockLost,
     LockTimeout,
     Overloaded,
@@ -65,7 +66,8 @@ def _optional(step: str) -> Iterator[None]:
     try:
         yield
     except (LockLost, Overloaded, StorageFull, Timeout, Unavailable, Uncertain) as error:
-        log.warning("get_or_set_degraded", extra={"step": step, "reason": str(error)})
+        fields = {"step": step, "reason": str(error)}
+        log.warning("get_or_set_degraded: %s failed: %s", step, error, extra=fields)
 
 
 class Caching(KeyspaceView[Connection]):
@@ -111,7 +113,11 @@ class Caching(KeyspaceView[Connection]):
         """
         validation.require_callable("compute", compute)
         validation.ttl_milliseconds(ttl)
-        lease_s = conditions.lease_seconds(lease)
+        try:
+            lease_s = conditions.lease_seconds(lease)
+        except (InvalidRequest, TypeError) as error:
+            message = f"lease must be a positive, finite duration, got {lease!r}"
+            raise type(error)(message) from None
         until = monotonic() + conditions.wait_seconds(wait)
         read = partial(self._read_cached, key, timeout)
         held, pause_s = None, _FIRST_POLL_S

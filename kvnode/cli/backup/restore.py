@@ -127,12 +127,14 @@ async def _restore_snapshot(
         restorer.was_complete = all(point.has_all_values for point in done)
         restorer.has_begun = True
         for (space, name), point in zip(spaces, done, strict=True):
+            keep = arguments.keep_settings and name in client.topology.keyspaces
             had_ttl = name in client.topology.keyspaces and client.topology.keyspaces[name].ttl_ms
             restorer.has_changed_keyspaces |= await settings.restore(
                 client, space, name, keep_existing=arguments.keep_settings
             )
             store, has_ttl = client.keyspace(name).stored(), bool(had_ttl or space.ttl_ms)
-            await restorer.keyspace(space, store, shown, done=point.segments, has_ttl=has_ttl)
+            async with settings.limit_lifted(client, name, keep=keep):
+                await restorer.keyspace(space, store, shown, done=point.segments, has_ttl=has_ttl)
         names = {space.name: name for space, name in spaces}
         for name, lost in restorer.conflicts(snapshot, names):
             await client.keyspace(name).stored().restore_conflicts(lost)

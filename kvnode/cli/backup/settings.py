@@ -7,6 +7,8 @@ for the target cluster. Every setting that ends up different from the backup's i
 from __future__ import annotations
 
 import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import kvclient
@@ -52,6 +54,28 @@ async def restore(
         )
         print(f"keyspace {name} differs from the backup: {', '.join(listed)}{why}", file=sys.stderr)
     return is_changed
+
+
+@asynccontextmanager
+async def limit_lifted(
+    client: kvclient.AsyncClient, name: str, *, keep: bool
+) -> AsyncIterator[None]:
+    """Lift a keyspace's size limit while its data is written, because a backup can exceed it.
+
+    The limit stays if `keep` is set or the user may not change it. After a failure it remains
+    lifted, until the resumed restore applies the backup's settings.
+    """
+    limit = 0 if keep else client.topology.keyspaces[name].max_bytes
+    if limit:
+        try:
+            await client.alter_keyspace(name, max_bytes=0)
+        except kvclient.PermissionDenied:
+            limit = 0
+        else:
+            print(f"keyspace {name}: max_bytes applies once its data is restored", file=sys.stderr)
+    yield
+    if limit:
+        await client.alter_keyspace(name, max_bytes=limit)
 
 
 async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str) -> None:

@@ -158,6 +158,8 @@ def _report_change(done: str, client: kvclient.Client, arguments: Arguments) -> 
         f"{setting} = {value}" for setting, value in values.items() if value != "-"
     )
     print(f"{done} keyspace {arguments.name}: {settings}")
+    if now and now.evict != "none" and not now.max_bytes:
+        print("kvnode: note: nothing is evicted until --max-bytes sets a limit", file=sys.stderr)
     config_file.update(arguments)
 
 

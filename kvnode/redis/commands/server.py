@@ -132,6 +132,11 @@ def _parse_flags(pairs: list[bytes]) -> str:
     if len(pairs) % 2:
         raise syntax_error()
     for name in pairs[::2]:
+        if name.lower() in (b"maxmemory", b"maxmemory-policy"):
+            raise CommandError(
+                f"CONFIG SET cannot change '{shown(name)}': "
+                "use `kvnode keyspace alter` with --max-bytes or --evict"
+            )
         if name.lower() != b"notify-keyspace-events":
             raise CommandError(
                 f"CONFIG SET cannot change '{shown(name)}': kvnode's settings are in cluster.toml"
@@ -236,6 +241,11 @@ def _memory(session: Session) -> Mapping[str, object]:
     }
 
 
+def _persistence(session: Session) -> Mapping[str, object]:
+    is_on_disk = not session.host.limits.memory_store_bytes
+    return {"loading": 0, "async_loading": 0, "aof_enabled": int(is_on_disk)}
+
+
 def _stats(session: Session) -> Mapping[str, object]:
     totals, broker = session.host.totals, session.host.broker
     return {
@@ -279,7 +289,7 @@ _SECTIONS: dict[str, Callable[[Session], Mapping[str, object]]] = {
     "Server": _server,
     "Clients": _clients,
     "Memory": _memory,
-    "Persistence": lambda _: {"loading": 0, "async_loading": 0, "aof_enabled": 1},
+    "Persistence": _persistence,
     "Stats": _stats,
     "Replication": lambda _: {"role": "master", "connected_slaves": 0},
     "CPU": _cpu,

@@ -9,6 +9,7 @@ import redis.asyncio
 
 import kvclient
 from kvclient.bounds import KEY_BYTES
+from kvnode.cli.backup.settings import limit_lifted
 from tests.unit.lifecycle.builders import Cluster
 from tests.unit.runtime.builders import until
 
@@ -86,3 +87,22 @@ async def test_status_metrics_and_redis_report_the_limit_and_the_evictions(tmp_p
         info = await resp.info("memory", "stats")
         assert (info["maxmemory"], info["maxmemory_policy"]) == (10_000, "allkeys-lru")
         assert info["evicted_keys"] >= 10
+
+
+async def test_data_beyond_the_limit_is_accepted_while_a_restore_lifts_it(tmp_path):
+    cluster = Cluster(tmp_path, 1, 'max_bytes = "1kB"\n')
+    async with cluster.node() as node, kvclient.AsyncClient(node.address, timeout=60) as db:
+        async with limit_lifted(db, "default", keep=False):
+            for number in range(10):
+                await db.put(f"k{number}", bytes(400))
+        assert await db.count() == 10
+        assert db.topology.keyspaces["default"].max_bytes == 1_000
+
+
+async def test_redis_describes_a_node_in_memory_and_how_to_set_its_limit(tmp_path):
+    cluster = Cluster(tmp_path, 1, "[limits]\nmemory_store_bytes = 268435456\n")
+    async with cluster.node() as node, redis.asyncio.from_url(f"redis://{node.address}") as resp:
+        assert (await resp.info("persistence"))["aof_enabled"] == 0
+        for name in ("maxmemory", "maxmemory-policy"):
+            with pytest.raises(redis.ResponseError, match="kvnode keyspace alter"):
+                await resp.config_set(name, "1")

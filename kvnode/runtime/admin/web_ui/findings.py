@@ -200,7 +200,7 @@ def _low_resources(cluster: ClusterSnapshot) -> Iterator[Finding]:
         status = work.status
         name, capacity = status.node, status.bytes + status.free_bytes
         if status.free_bytes and status.free_bytes < _DISK * capacity:
-            what = f"{name} has only {size(status.free_bytes)} of free disk space"
+            what = f"{name} has only {size(status.free_bytes)} of free storage"
             todo = f"A node with a full disk rejects writes. {_ADVICE['storage_full']}"
             yield Finding(Urgency.SOON, what, todo)
         if work.HasField("certificate_s") and work.certificate_s < _CERTIFICATE_S:

@@ -309,3 +309,10 @@ def test_keyspace_list_shows_the_usage_of_a_limited_keyspace(run: Run, far: Keys
     assert run("keyspace", "list", *where)[1].split()[-5:] == ["1536", "lru", "900", "75.0%", "7"]
     (shown,) = json.loads(run("keyspace", "list", "--json", *where)[1])["keyspaces"]
     assert shown["usage"]["hit_rate"] == 0.75
+
+
+@pytest.mark.slow
+def test_eviction_without_a_limit_prints_a_note(far, run):
+    alter = "keyspace", "alter", "default", "--seeds", far.node.address
+    assert "nothing is evicted" in run(*alter, "--evict=lru")[2]
+    assert "nothing is evicted" not in run(*alter, "--max-bytes=1MB")[2]

@@ -76,7 +76,13 @@ def test_a_waiter_computes_when_its_wait_runs_out(nodes, cache):
 def test_the_value_is_computed_and_stored_without_a_majority(nodes, cache, faults, caplog):
     nodes.faults.extend(faults)
     assert cache.get_or_set("k", lambda: b"v") == cache.get("k") == b"v"
-    assert caplog.messages == ["get_or_set_degraded"]
+    (record,) = caplog.records
+    assert record.message == f"get_or_set_degraded: {record.step} failed: {record.reason}"
+
+
+def test_an_invalid_lease_is_named_in_the_error(cache):
+    with pytest.raises(kvclient.InvalidRequest, match="lease must be a positive"):
+        cache.get_or_set("k", lambda: b"v", lease=0)
 
 
 def test_the_value_is_returned_if_the_cluster_is_unreachable(nodes, cache):

@@ -123,7 +123,7 @@ def test_nodes_that_reject_requests_or_lack_disk_or_memory_are_reported():
     found = summaries(snapshot(refusing, full, tight, work("n4"), work("n5")))
     assert found == [
         (SOON, "n1 is rejecting requests: its clock is off"),
-        (SOON, "n2 has only 10.0 MB of free disk space"),
+        (SOON, "n2 has only 10.0 MB of free storage"),
         (SOON, "The machine of n3 has only 1.0 MB of free memory"),
     ]
 
