@@ -70,6 +70,7 @@ def data_commands() -> list[str]:
         each.name.split()[0]
         for each in all_commands()
         if each.keys.first or each.availability not in no_data
+        if each.name != "CONFIG SET"  # It changes the topology, and no data.
     ]
 
 

@@ -86,4 +86,5 @@ async def _serve(caller, parts):
         assert not (host.broker.subscriptions or host.large_bytes)
         assert not (site.unauthenticated.connections or shared.partial_messages.buffered_bytes)
     finally:
+        site.redis.close()
         site.pump.close()
