@@ -57,6 +57,8 @@ def pytest_configure(config: pytest.Config) -> None:
         # workers still survive a hangup, but child processes get the signal, because exec resets
         # handlers.
         signal.signal(signal.SIGHUP, lambda *_: None)
+    # This run has read its options. They must not change the pytest runs that tests start.
+    os.environ.pop("PYTEST_ADDOPTS", None)
     if config.option.hypothesis_seed is None:
         config.option.hypothesis_seed = str(seeds.run_seed())
 
