@@ -90,10 +90,10 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
                 results,
             )
         )
-    if asks := [one for kind in _BACKGROUND_REQUESTS for one in boxes.get(kind, ())]:
-        events.append(BackgroundRequests(sender, asks))
-    if tells := [one for kind in _BACKGROUND_RESPONSES for one in boxes.get(kind, ())]:
-        events.append(BackgroundResponses(sender, tells))
+    if requests := [one for kind in _BACKGROUND_REQUESTS for one in boxes.get(kind, ())]:
+        events.append(BackgroundRequests(sender, requests))
+    if responses := [one for kind in _BACKGROUND_RESPONSES for one in boxes.get(kind, ())]:
+        events.append(BackgroundResponses(sender, responses))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))
     events += [PeerStatus(sender, status) for status in boxes.get(MemberStatus, ())]
