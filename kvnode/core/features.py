@@ -67,6 +67,8 @@ class FeatureLevel(IntEnum):
     """Keeps and serves a journal for the change feed, and delivers keyspace notifications."""
     SIZE_LIMITS = V0_4
     """Knows and enforces the keyspace settings `max_bytes` and `evict`."""
+    REGIONS = V0_4
+    """Knows regions, and the keyspace settings `consistency` and `home`."""
     REMNANTS = V0_4
     """Accepts and reads proposals for former counters and typed keys
     (kvnode.core.conditional.remnants).

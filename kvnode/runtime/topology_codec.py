@@ -11,8 +11,10 @@ from hashlib import blake2b
 from typing import Any, TypeVar
 
 from kvnode.core.ring.topology import (
+    DEFAULT_REGION,
     FIRST_EPOCH,
     AppliedChange,
+    Consistency,
     DroppedKeyspace,
     Durability,
     Evict,
@@ -22,6 +24,8 @@ from kvnode.core.ring.topology import (
     MemberState,
     NodeId,
     OwnerTerm,
+    Region,
+    RegionState,
     ReplicationSettings,
     Resolve,
     TargetReplicas,
@@ -93,6 +97,7 @@ def _encoded(topology: Topology) -> kv_pb2.Topology:
         ],
         terms=[kv_pb2.OwnerTerm(**term._asdict()) for term in topology.terms],
         departed=[kv_pb2.JournalEnd(**end._asdict()) for end in topology.departed],
+        regions=[kv_pb2.Region(**region._asdict()) for region in topology.regions],
         paused=topology.is_paused,
         conditional_writes=topology.has_conditional_writes,
         users=[encode_user(user) for user in topology.users],
@@ -134,6 +139,7 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
                 id=NodeId(member.id),
                 number=member.number,
                 address=member.address,
+                region=member.region or DEFAULT_REGION,
                 rack=member.rack,
                 weight=member.weight,
                 state=MemberState(member.state),
@@ -156,6 +162,9 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
         terms=tuple(OwnerTerm(one.partition, one.owner, one.epoch) for one in message.terms),
         departed=tuple(
             JournalEnd(end.number, end.journal_id, end.position) for end in message.departed
+        ),
+        regions=tuple(
+            Region(one.name, one.replicas, RegionState(one.state)) for one in message.regions
         ),
         is_paused=message.paused,
         has_conditional_writes=message.conditional_writes,
@@ -180,6 +189,7 @@ def _encode_member(member: Member) -> kv_pb2.Member:
         id=member.id,
         number=member.number,
         address=member.address,
+        region="" if member.region == DEFAULT_REGION else member.region,
         rack=member.rack,
         weight=member.weight,
         state=member.state.value,
@@ -193,6 +203,8 @@ def _encode_keyspace(keyspace: Keyspace) -> kv_pb2.Keyspace:
         n=keyspace.n,
         r=keyspace.r,
         w=keyspace.w,
+        consistency=_encode_level(keyspace.consistency),
+        home=keyspace.home,
         sloppy=keyspace.sloppy,
         resolve=keyspace.resolve.value,
         ttl_ms=(keyspace.ttl_s or 0) * 1_000,
@@ -205,19 +217,20 @@ def _encode_keyspace(keyspace: Keyspace) -> kv_pb2.Keyspace:
         evict="" if keyspace.evict is Evict.NONE else keyspace.evict.value,
         life=keyspace.generation,
         flushed=keyspace.flushed,
-        other=kv_pb2.KeyspaceNumbers(**keyspace.other._asdict()) if keyspace.other else None,
+        other=_encode_numbers(keyspace.other) if keyspace.other else None,
         stage=keyspace.stage.value if keyspace.stage else "",
         since=keyspace.since,
     )
 
 
 def _decode_keyspace(message: kv_pb2.Keyspace) -> Keyspace:
-    other = message.other
     return Keyspace(
         name=message.name,
         n=message.n,
         r=message.r,
         w=message.w,
+        consistency=Consistency(message.consistency or Consistency.GLOBAL),
+        home=message.home,
         sloppy=message.sloppy,
         resolve=Resolve(message.resolve),
         ttl_s=message.ttl_ms // 1_000 or None,
@@ -230,10 +243,24 @@ def _decode_keyspace(message: kv_pb2.Keyspace) -> Keyspace:
         evict=Evict(message.evict or Evict.NONE),
         generation=message.life,
         flushed=message.flushed,
-        other=ReplicationSettings(other.n, other.r, other.w) if message.HasField("other") else None,
+        other=_decode_numbers(message.other) if message.HasField("other") else None,
         stage=TransferStage(message.stage) if message.stage else None,
         since=message.since,
     )
+
+
+def _encode_level(level: Consistency) -> str:
+    return "" if level is Consistency.GLOBAL else level.value
+
+
+def _encode_numbers(numbers: ReplicationSettings) -> kv_pb2.KeyspaceNumbers:
+    n, r, w, level = numbers
+    return kv_pb2.KeyspaceNumbers(n=n, r=r, w=w, consistency=_encode_level(level))
+
+
+def _decode_numbers(message: kv_pb2.KeyspaceNumbers) -> ReplicationSettings:
+    level = Consistency(message.consistency or Consistency.GLOBAL)
+    return ReplicationSettings(message.n, message.r, message.w, level)
 
 
 def encode_user(user: User) -> kv_pb2.User:

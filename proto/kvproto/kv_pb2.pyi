@@ -2263,6 +2263,7 @@ class Topology(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     CONDITIONAL_WRITES_FIELD_NUMBER: _builtins.int
     DEPARTED_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     name: _builtins.str
     epoch: _builtins.int
@@ -2307,6 +2308,10 @@ class Topology(_message.Message):
     def departed(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalEnd]:
         """For the change feed: the members that left most recently."""
 
+    @_builtins.property
+    def regions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Region]:
+        """In the order of their creation. Empty if none was ever declared."""
+
     def __init__(
         self,
         *,
@@ -2328,14 +2333,43 @@ class Topology(_message.Message):
         users: _abc.Iterable[Global___User] | None = ...,
         conditional_writes: _builtins.bool = ...,
         departed: _abc.Iterable[Global___JournalEnd] | None = ...,
+        regions: _abc.Iterable[Global___Region] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "conditional_writes", b"conditional_writes", "departed", b"departed", "dropped", b"dropped", "epoch", b"epoch", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "conditional_writes", b"conditional_writes", "departed", b"departed", "dropped", b"dropped", "epoch", b"epoch", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "regions", b"regions", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Topology: _TypeAlias = Topology  # noqa: Y015
+
+@_typing.final
+class Region(_message.Message):
+    """A group of nodes that holds its own replicas of every key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    replicas: _builtins.int
+    state: _builtins.str
+    """joining | joined | leaving"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        replicas: _builtins.int = ...,
+        state: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "replicas", b"replicas", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Region: _TypeAlias = Region  # noqa: Y015
 
 @_typing.final
 class JournalEnd(_message.Message):
@@ -2490,6 +2524,7 @@ class Member(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     VOTER_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     number: _builtins.int
     """Stable and never reused. Votes identify replicas by this number."""
@@ -2500,6 +2535,8 @@ class Member(_message.Message):
     """joining | joined | leaving | withdrawing"""
     voter: _builtins.int
     """The id of the data directory that votes on topology changes for this member. 0 means its first one."""
+    region: _builtins.str
+    """Empty for the region "default"."""
     def __init__(
         self,
         *,
@@ -2510,10 +2547,11 @@ class Member(_message.Message):
         weight: _builtins.float = ...,
         state: _builtins.str = ...,
         voter: _builtins.int = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "id", b"id", "number", b"number", "rack", b"rack", "state", b"state", "voter", b"voter", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "id", b"id", "number", b"number", "rack", b"rack", "region", b"region", "state", b"state", "voter", b"voter", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2542,6 +2580,8 @@ class Keyspace(_message.Message):
     NOTIFY_KEYSPACE_EVENTS_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     EVICT_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    HOME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     n: _builtins.int
     r: _builtins.int
@@ -2572,6 +2612,10 @@ class Keyspace(_message.Message):
     """The limit on the live keys and values of each node. 0 if there is none."""
     evict: _builtins.str
     """lru, or empty for none."""
+    consistency: _builtins.str
+    """local | each, or empty for global."""
+    home: _builtins.str
+    """The region in which conditional calls are proposed. Empty for the first region."""
     @_builtins.property
     def other(self) -> Global___KeyspaceNumbers:
         """Set while n, r or w are changing. A write must then satisfy both sets."""
@@ -2598,10 +2642,12 @@ class Keyspace(_message.Message):
         notify_keyspace_events: _builtins.str = ...,
         max_bytes: _builtins.int = ...,
         evict: _builtins.str = ...,
+        consistency: _builtins.str = ...,
+        home: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["other", b"other"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "evict", b"evict", "feed_s", b"feed_s", "feed_since", b"feed_since", "flushed", b"flushed", "life", b"life", "max_bytes", b"max_bytes", "n", b"n", "name", b"name", "notify_keyspace_events", b"notify_keyspace_events", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "skip_isolation", b"skip_isolation", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "durability", b"durability", "evict", b"evict", "feed_s", b"feed_s", "feed_since", b"feed_since", "flushed", b"flushed", "home", b"home", "life", b"life", "max_bytes", b"max_bytes", "n", b"n", "name", b"name", "notify_keyspace_events", b"notify_keyspace_events", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "skip_isolation", b"skip_isolation", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2614,19 +2660,23 @@ class KeyspaceNumbers(_message.Message):
     N_FIELD_NUMBER: _builtins.int
     R_FIELD_NUMBER: _builtins.int
     W_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     n: _builtins.int
     r: _builtins.int
     w: _builtins.int
+    consistency: _builtins.str
+    """local | each, or empty for global."""
     def __init__(
         self,
         *,
         n: _builtins.int = ...,
         r: _builtins.int = ...,
         w: _builtins.int = ...,
+        consistency: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["n", b"n", "r", b"r", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "n", b"n", "r", b"r", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

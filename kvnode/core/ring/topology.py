@@ -15,9 +15,12 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Final
 
-from kvnode.core.ring.assignment.ownership import Owners, assign
+from kvnode.core.ring.assignment.ownership import Owners
+from kvnode.core.ring.assignment.regions import assign_regions
+from kvnode.core.ring.types import DEFAULT_REGION as DEFAULT_REGION
 from kvnode.core.ring.types import VACANT, PreferenceList
 from kvnode.core.ring.types import AppliedChange as AppliedChange
+from kvnode.core.ring.types import Consistency as Consistency
 from kvnode.core.ring.types import DroppedKeyspace as DroppedKeyspace
 from kvnode.core.ring.types import Durability as Durability
 from kvnode.core.ring.types import Evict as Evict
@@ -27,6 +30,8 @@ from kvnode.core.ring.types import Member as Member
 from kvnode.core.ring.types import MemberState as MemberState
 from kvnode.core.ring.types import NodeId as NodeId
 from kvnode.core.ring.types import OwnerTerm as OwnerTerm
+from kvnode.core.ring.types import Region as Region
+from kvnode.core.ring.types import RegionState as RegionState
 from kvnode.core.ring.types import ReplicationSettings as ReplicationSettings
 from kvnode.core.ring.types import Resolve as Resolve
 from kvnode.core.ring.types import TargetReplicas as TargetReplicas
@@ -93,6 +98,8 @@ class Topology:
     """Whether conditional writes are enabled (kvnode.core.paxos.enabling). It is never reset."""
     departed: tuple[JournalEnd, ...] = ()
     """The journal ends of the members that left most recently, in order. Lost members have none."""
+    regions: tuple[Region, ...] = ()
+    """The regions in the order of their creation. It is empty if none was ever declared."""
     message: bytes = field(default=b"", repr=False, compare=False)
     """The encoded form in which another node sent this topology. It is passed on unchanged, because
     a newer version may have added fields (kvnode.runtime.topology_codec).
@@ -100,6 +107,10 @@ class Topology:
 
     has_notifications: bool = field(init=False, repr=False, compare=False)
     """Whether a keyspace has notification flags. Every Redis command reads this."""
+    region_of: dict[int, str] = field(init=False, repr=False, compare=False)
+    """The region of each member, by node number."""
+    is_multi_region: bool = field(init=False, repr=False, compare=False)
+    """Whether there are several regions, including those that are joining or leaving."""
     _by_id: dict[str, Member] = field(init=False, repr=False, compare=False)
     _by_number: dict[int, Member] = field(init=False, repr=False, compare=False)
     _by_user: dict[str, User] = field(init=False, repr=False, compare=False)
@@ -116,6 +127,8 @@ class Topology:
             object.__setattr__(self, name, value)
 
         keep("has_notifications", any(each.notify_keyspace_events for each in self.keyspaces))
+        keep("region_of", {member.number: member.region for member in self.members})
+        keep("is_multi_region", len(self.regions) > 1)
         keep("_by_id", {member.id: member for member in self.members})
         keep("_by_number", {member.number: member for member in self.members})
         keep("_by_user", users_by_name(self.users))
@@ -139,6 +152,7 @@ class Topology:
         partitions: int,
         members: Sequence[Member],
         keyspaces: Sequence[Keyspace],
+        regions: Sequence[Region] = (),
     ) -> Topology:
         """Return a new cluster's first topology."""
         replicas = max(keyspace.n for keyspace in keyspaces)
@@ -151,7 +165,10 @@ class Topology:
             members=_in_order(members),
             next_number=1 + max(member.number for member in members),
             keyspaces=tuple(keyspaces),
-            owner_numbers=assign((), owning, partitions=partitions, replicas=replicas),
+            regions=tuple(regions),
+            owner_numbers=assign_regions(
+                (), owning, regions, partitions=partitions, replicas=replicas
+            ),
         )
 
     @property
@@ -176,8 +193,15 @@ class Topology:
 
     @property
     def v0_4_setting(self) -> str | None:
-        """A keyspace setting in use that versions before 0.4.0 would drop, or None."""
+        """A setting in use that versions before 0.4.0 would drop, or None."""
+        if self.regions:
+            return "a region"
         for keyspace in self.keyspaces:
+            levels = {keyspace.consistency, (keyspace.other or keyspace).consistency}
+            if levels != {Consistency.GLOBAL}:
+                return "consistency"
+            if keyspace.home:
+                return "home"
             if not keyspace.isolate_commands:
                 return "isolate_commands = false"
             if keyspace.notify_keyspace_events:
@@ -298,6 +322,14 @@ class Topology:
         """Return the member with that id, or None."""
         return self._by_id.get(node)
 
+    def region(self, name: str) -> Region | None:
+        """Return the declared region of that name, or None."""
+        return next((region for region in self.regions if region.name == name), None)
+
+    def home_of(self, keyspace: Keyspace) -> str:
+        """Return the region in which a keyspace's conditional calls are proposed."""
+        return keyspace.home or (self.regions[0].name if self.regions else DEFAULT_REGION)
+
     def user(self, name: str) -> User | None:
         """Return the user of that name, or None."""
         return self._by_user.get(name)
@@ -333,8 +365,12 @@ class Topology:
             epoch=self.epoch + 1,
             members=_in_order(members),
             next_number=max(self.next_number, *numbers),
-            owner_numbers=assign(
-                self.owner_numbers, members, partitions=self.partitions, replicas=self.replicas
+            owner_numbers=assign_regions(
+                self.owner_numbers,
+                members,
+                self.regions,
+                partitions=self.partitions,
+                replicas=self.replicas,
             ),
         )
 

@@ -14,6 +14,38 @@ PreferenceList = tuple[int, ...]
 """A preference list: the numbers of a partition's owners, in order."""
 VACANT: Final = 0
 """The placeholder in a preference list for a lost replica that no node is available to replace."""
+DEFAULT_REGION: Final = "default"
+"""The region of a member that names none."""
+
+
+class Consistency(StrEnum):
+    """The replicas for which a request waits. With one region, all levels are the same."""
+
+    LOCAL = "local"
+    """A majority of the replicas in the request's region."""
+    GLOBAL = "global"
+    """r or w of all replicas."""
+    EACH = "each"
+    """A majority of the replicas in every region."""
+
+
+class RegionState(StrEnum):
+    """A region's state between being added and being removed."""
+
+    JOINING = "joining"
+    """The region is receiving its replicas, and cannot form a local quorum yet."""
+    JOINED = "joined"
+    LEAVING = "leaving"
+    """The region is handing its writes over to the other regions."""
+
+
+class Region(NamedTuple):
+    """A group of nodes that holds its own replicas of every key."""
+
+    name: str
+    replicas: int
+    """The region's replicas of each key. In a cluster's only region, keyspaces choose their n."""
+    state: RegionState = RegionState.JOINED
 
 
 class Resolve(StrEnum):
@@ -71,6 +103,8 @@ class Member:
     """
     address: str
     """The node's host:port, with an IPv6 host in brackets."""
+    region: str = DEFAULT_REGION
+    """The member's region, which never changes. Racks are counted within it."""
     rack: str = ""
     weight: float = 1.0
     """The member's share of the partitions, relative to the other members' weights. A member with
@@ -118,11 +152,12 @@ class TransferStage(StrEnum):
 
 
 class ReplicationSettings(NamedTuple):
-    """A keyspace's replication factor, read quorum and write quorum."""
+    """A keyspace's replication factor, read quorum, write quorum and consistency level."""
 
     n: int
     r: int
     w: int
+    consistency: Consistency = Consistency.GLOBAL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,6 +168,10 @@ class Keyspace:
     n: int = 3
     r: int = 2
     w: int = 2
+    consistency: Consistency = Consistency.GLOBAL
+    """The default level of requests. It changes in the same stages as n, r and w."""
+    home: str = ""
+    """The region in which conditional calls are proposed, or "" for the first region."""
     sloppy: bool = True
     resolve: Resolve = Resolve.MAJORITY
     ttl_s: int | None = None
@@ -172,8 +211,8 @@ class Keyspace:
 
     @property
     def numbers(self) -> ReplicationSettings:
-        """The n, r and w that reads currently use."""
-        return ReplicationSettings(self.n, self.r, self.w)
+        """The n, r, w and level that reads currently use."""
+        return ReplicationSettings(self.n, self.r, self.w, self.consistency)
 
     def r_for(self, requested: int, before: Keyspace) -> int:
         """Return the r to use now for a read that chose `requested` under the settings `before`.
