@@ -375,6 +375,7 @@ def configuration_page() -> Blocks:
     sections = {
         "[cluster]": keys.CLUSTER,
         "[[node]]": keys.NODE,
+        "[region.NAME]": keys.REGION,
         "[keyspace.NAME]": keys.KEYSPACE,
         "[limits]": keys.LIMITS,
     }

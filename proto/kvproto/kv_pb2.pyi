@@ -3546,6 +3546,7 @@ class Change(_message.Message):
     REMOVE_USER_FIELD_NUMBER: _builtins.int
     SET_ISOLATION_FIELD_NUMBER: _builtins.int
     SET_FEED_FIELD_NUMBER: _builtins.int
+    SET_REGIONS_FIELD_NUMBER: _builtins.int
     SET_LIMIT_FIELD_NUMBER: _builtins.int
     WEIGHS_FIELD_NUMBER: _builtins.int
     drop_keyspace: _builtins.str
@@ -3586,6 +3587,10 @@ class Change(_message.Message):
         """May follow the create_keyspace of the same request."""
 
     @_builtins.property
+    def set_regions(self) -> Global___KeyspaceRegions:
+        """May follow the create_keyspace of the same request."""
+
+    @_builtins.property
     def set_limit(self) -> Global___KeyspaceLimit:
         """May follow the create_keyspace of the same request."""
 
@@ -3606,14 +3611,15 @@ class Change(_message.Message):
         remove_user: _builtins.str = ...,
         set_isolation: Global___KeyspaceIsolation | None = ...,
         set_feed: Global___KeyspaceFeed | None = ...,
+        set_regions: Global___KeyspaceRegions | None = ...,
         set_limit: Global___KeyspaceLimit | None = ...,
         weighs: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "set_regions", b"set_regions", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "set_regions", b"set_regions", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation", "set_feed", "set_limit"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation", "set_feed", "set_regions", "set_limit"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3998,6 +4004,42 @@ class KeyspaceLimit(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_bytes) -> _WhichOneofReturnType__max_bytes | None: ...
 
 Global___KeyspaceLimit: _TypeAlias = KeyspaceLimit  # noqa: Y015
+
+@_typing.final
+class KeyspaceRegions(_message.Message):
+    """Unset fields keep their current values."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    HOME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    consistency: _builtins.str
+    """local | global | each"""
+    home: _builtins.str
+    """The region in which conditional calls are proposed. Empty for the first region."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        consistency: _builtins.str | None = ...,
+        home: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_consistency", b"_consistency", "_home", b"_home", "consistency", b"consistency", "home", b"home"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_consistency", b"_consistency", "_home", b"_home", "consistency", b"consistency", "home", b"home", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__consistency: _TypeAlias = _typing.Literal["consistency"]  # noqa: Y015
+    _WhichOneofArgType__consistency: _TypeAlias = _typing.Literal["_consistency", b"_consistency"]  # noqa: Y015
+    _WhichOneofReturnType__home: _TypeAlias = _typing.Literal["home"]  # noqa: Y015
+    _WhichOneofArgType__home: _TypeAlias = _typing.Literal["_home", b"_home"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__consistency) -> _WhichOneofReturnType__consistency | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__home) -> _WhichOneofReturnType__home | None: ...
+
+Global___KeyspaceRegions: _TypeAlias = KeyspaceRegions  # noqa: Y015
 
 @_typing.final
 class ChangeTopologyResponse(_message.Message):

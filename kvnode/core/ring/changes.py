@@ -16,6 +16,12 @@ from kvnode.core.ring.errors import InvalidChange as InvalidChange
 from kvnode.core.ring.errors import UnknownName as UnknownName
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces, with_vacancies_last
 from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, announces_expiries
+from kvnode.core.ring.keyspaces.region_settings import (
+    SettingFault,
+    fixed_numbers,
+    keyspace_fault,
+    numbers_fault,
+)
 from kvnode.core.ring.keyspaces.replication_change import altered, cancelled
 from kvnode.core.ring.membership import AddNode as AddNode
 from kvnode.core.ring.membership import MemberChange, MembershipEditor
@@ -33,6 +39,7 @@ from kvnode.core.ring.topology import (
     DroppedKeyspace,
     Keyspace,
     MemberState,
+    RegionState,
     ReplicationSettings,
     Topology,
     TransferStage,
@@ -115,6 +122,9 @@ def changed(
         following = with_targets(
             _reconcile_with_keyspace_change(following, membership, epoch), membership, epoch
         )
+    for keyspace in following.keyspaces:
+        if keyspace is not topology.keyspace(keyspace.name):
+            _refuse(keyspace_fault(keyspace, following.regions))
     moving = {transfer.partition: transfer for transfer in following.transfers}
     lists = following.owner_numbers
     return replace(
@@ -198,6 +208,9 @@ def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: i
         raise InvalidChange(f"a keyspace's name must be printable text of 1 to {most} bytes")
     if len(topology.keyspaces) >= KEYSPACES_MAX:
         raise InvalidChange(f"a cluster has at most {KEYSPACES_MAX:,} keyspaces")
+    _check_regions_joined(topology, f"create keyspace {name}")
+    _refuse(numbers_fault(name, settings, topology.regions))
+    settings = {**settings, **fixed_numbers(topology.regions)}
     nodes = sum(member.owns for member in topology.members)
     n = settings.get("n", min(3, nodes))
     _check_replication_factor(name, n, nodes)
@@ -211,6 +224,13 @@ def _altered(
     topology: Topology, keyspace: Keyspace, settings: Mapping[str, Any], epoch: int
 ) -> Topology:
     numbers = {name: settings[name] for name in ReplicationSettings._fields if name in settings}
+    _refuse(numbers_fault(keyspace.name, numbers, topology.regions))
+    if settings.get("home", keyspace.home) != keyspace.home:
+        _check_regions_joined(topology, f"change the home of keyspace {keyspace.name}")
+    is_new = keyspace.generation == epoch and not keyspace.flushed
+    if is_new or not (topology.is_multi_region or keyspace.other):
+        # The level needs no stages, because no read can miss an earlier write.
+        numbers.pop("consistency", None)
     others = {name: value for name, value in settings.items() if name not in numbers}
     now = Keyspace(**{**_fields(keyspace), **others})
     if not now.feed_s and announces_expiries(now.notify_keyspace_events):
@@ -231,15 +251,16 @@ def _altered(
         if keyspace.other is not None:
             text = _describe_change(keyspace)
             raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
-        now = altered(now, _target_settings(topology, keyspace, numbers), epoch)
+        _check_regions_joined(topology, f"change the level of keyspace {keyspace.name}")
+        now = altered(now, _target_settings(topology, now, numbers), epoch)
     kept = (now if each is keyspace else each for each in topology.keyspaces)
     return with_keyspaces(with_vacancies_last(topology) if numbers else topology, kept)
 
 
 def _target_settings(
-    topology: Topology, keyspace: Keyspace, numbers: Mapping[str, int]
+    topology: Topology, keyspace: Keyspace, numbers: Mapping[str, Any]
 ) -> ReplicationSettings:
-    """Return a keyspace's new n, r and w.
+    """Return a keyspace's new n, r, w and level.
 
     A value that `numbers` does not give stays unchanged. As an exception, if r and w were both
     majorities of the old n, they default to majorities of the new n.
@@ -253,7 +274,7 @@ def _target_settings(
     usual = {"r": old.r, "w": old.w}
     if n != old.n and old.r == old.w == old.n // 2 + 1:
         usual = {"r": n // 2 + 1, "w": n // 2 + 1}
-    now = ReplicationSettings(**{"n": n, **usual, **numbers})
+    now = old._replace(**{**usual, **numbers})
     _check_quorums(keyspace.name, now._asdict())
     is_named = {"r", "w"} <= numbers.keys()
     if n != old.n and not is_named and old.r + old.w > old.n and now.r + now.w <= n:
@@ -318,6 +339,20 @@ def _new_keyspace(name: str, settings: Mapping[str, Any]) -> Keyspace:
     """
     _check_quorums(name, settings)
     return Keyspace(**{**settings, "name": name})
+
+
+def _refuse(fault: SettingFault | None) -> None:
+    if fault is not None:
+        raise InvalidChange(fault.text)
+
+
+def _check_regions_joined(topology: Topology, action: str) -> None:
+    for region in topology.regions:
+        if region.state is not RegionState.JOINED:
+            raise InvalidChange(
+                f"cannot {action} while region {region.name} is {region.state}: wait until that "
+                "is done (kvnode transfers)"
+            )
 
 
 def _check_replication_factor(name: str, n: int, nodes: int) -> None:

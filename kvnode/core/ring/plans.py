@@ -271,4 +271,4 @@ def _spare(keyspace: Keyspace) -> int:
     its new settings.
     """
     sets = [keyspace.numbers, *([keyspace.other] if keyspace.other else [])]
-    return min(n - max(r, w) for n, r, w in sets)
+    return min(n - max(r, w) for n, r, w, _ in sets)

@@ -249,7 +249,7 @@ class Keyspace:
 
 KEYSPACE_SETTINGS: Final = (
     "n", "r", "w", "sloppy", "resolve", "ttl_s", "durability", "isolate_commands", "feed_s",
-    "notify_keyspace_events", "max_bytes", "evict",
+    "notify_keyspace_events", "max_bytes", "evict", "consistency", "home",
 )  # fmt: skip
 """The fields of `Keyspace` that an operator sets."""
 

@@ -29,7 +29,7 @@ from kvnode.core.ring.membership import (
     SteerTransfers,
     TransferAction,
 )
-from kvnode.core.ring.topology import Durability, Evict, Resolve
+from kvnode.core.ring.topology import Consistency, Durability, Evict, Resolve
 from kvnode.runtime.settings.keys import TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
@@ -77,6 +77,8 @@ def _decoded(changes: Sequence[kv_pb2.Change], value_bytes: int) -> Iterator[Cha
                 yield AlterKeyspace(change.set_isolation.name, settings)
             case "set_feed":
                 yield AlterKeyspace(change.set_feed.name, _feed_settings(change.set_feed))
+            case "set_regions":
+                yield AlterKeyspace(change.set_regions.name, _region_settings(change.set_regions))
             case "set_limit":
                 yield AlterKeyspace(change.set_limit.name, _limit_settings(change.set_limit))
             case "drop_keyspace":
@@ -175,6 +177,16 @@ def _limit_settings(message: kv_pb2.KeyspaceLimit) -> dict[str, Any]:
         found["max_bytes"] = parse_size(message.max_bytes)
     if message.HasField("evict"):
         found["evict"] = _one_of(Evict, message.evict, "evict")
+    return found
+
+
+def _region_settings(message: kv_pb2.KeyspaceRegions) -> dict[str, Any]:
+    """Return the settings that the message sets, or raise ValueError if one is invalid."""
+    found: dict[str, Any] = {}
+    if message.HasField("consistency"):
+        found["consistency"] = _one_of(Consistency, message.consistency, "consistency")
+    if message.HasField("home"):
+        found["home"] = message.home
     return found
 
 

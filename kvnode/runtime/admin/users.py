@@ -87,6 +87,8 @@ def require_right(changes: Sequence[kv_pb2.Change]) -> None:
                 require(Role.ADMIN, change.set_isolation.name)
             case "set_feed":
                 require(Role.ADMIN, change.set_feed.name)
+            case "set_regions":
+                require(Role.ADMIN, change.set_regions.name)
             case "set_limit":
                 require(Role.ADMIN, change.set_limit.name)
             case "drop_keyspace":

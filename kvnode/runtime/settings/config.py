@@ -14,6 +14,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,7 +27,19 @@ from kvnode.core.ring.keyspaces.notification_flags import (
     announces_expiries,
     normalized_flags,
 )
-from kvnode.core.ring.topology import Durability, Evict, Keyspace, Member, NodeId, Resolve, Topology
+from kvnode.core.ring.keyspaces.region_settings import fixed_numbers, keyspace_fault, numbers_fault
+from kvnode.core.ring.topology import (
+    DEFAULT_REGION,
+    Consistency,
+    Durability,
+    Evict,
+    Keyspace,
+    Member,
+    NodeId,
+    Region,
+    Resolve,
+    Topology,
+)
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.keys import (
@@ -36,7 +49,9 @@ from kvnode.runtime.settings.keys import (
     LIMITS,
     NODE,
     RATIOS,
+    REGION,
 )
+from kvnode.runtime.settings.regions import read_regions
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ConfigError, Setting, Source
 from kvproto.address import read_address
 from kvproto.sizes import parse_size
@@ -74,6 +89,7 @@ class NodeConfig:
 
     id: str
     address: str
+    region: str = DEFAULT_REGION
     rack: str = "default"
     weight: float = 1.0
     data: str | None = None
@@ -91,6 +107,8 @@ class ClusterConfig:
     keyspaces: tuple[Keyspace, ...]
     """The keyspaces: `default` first, then the others in file order."""
     limits: Limits
+    regions: tuple[Region, ...] = ()
+    """The declared regions in file order."""
     certs: str | None = None
     """The certificate directory, relative to the cluster directory. None disables TLS."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
@@ -161,23 +179,28 @@ def default_config(
     return parse(f"[cluster]\nname = {_quoted(name)}\n" + "".join(blocks), "default configuration")
 
 
-def initial_topology(config: ClusterConfig, cluster_id: bytes) -> Topology:
-    """Return the initial topology. Nodes are numbered from 1 in file order."""
-    members = [
+def _members(nodes: Sequence[NodeConfig]) -> list[Member]:
+    return [
         Member(
             id=NodeId(node.id),
             number=number,
             address=node.address,
+            region=node.region,
             rack=node.rack,
             weight=node.weight,
         )
-        for number, node in enumerate(config.nodes, 1)
+        for number, node in enumerate(nodes, 1)
     ]
+
+
+def initial_topology(config: ClusterConfig, cluster_id: bytes) -> Topology:
+    """Return the initial topology. Nodes are numbered from 1 in file order."""
     return Topology.initial(
         cluster_id=cluster_id,
         name=config.name,
         partitions=config.partitions,
-        members=members,
+        members=_members(config.nodes),
+        regions=config.regions,
         keyspaces=config.keyspaces,
     )
 
@@ -189,6 +212,7 @@ def settings_now(topology: Topology, before: ClusterConfig | None = None) -> Clu
     """
     folders = {node.id: node.data for node in before.nodes} if before else {}
     owning = sum(member.owns for member in topology.members)
+    regions = _fitting_regions(topology)
     return ClusterConfig(
         name=topology.name,
         partitions=topology.partitions,
@@ -196,31 +220,47 @@ def settings_now(topology: Topology, before: ClusterConfig | None = None) -> Clu
             NodeConfig(
                 id=member.id,
                 address=member.address,
+                region=member.region,
                 rack=member.rack,
                 weight=member.weight,
                 data=folders.get(member.id),
             )
             for member in topology.members
+            if not regions or any(region.name == member.region for region in regions)
         ),
-        keyspaces=tuple(_fitting(keyspace, owning) for keyspace in topology.keyspaces),
+        regions=regions,
+        keyspaces=tuple(_fitting(keyspace, owning, regions) for keyspace in topology.keyspaces),
         limits=before.limits if before else Limits(),
         certs=before.certs if before else None,
         epoch=topology.epoch,
     )
 
 
-def _fitting(keyspace: Keyspace, owning: int) -> Keyspace:
+def _fitting_regions(topology: Topology) -> tuple[Region, ...]:
+    """Cap each region's replicas at its number of nodes, and omit a region that has none left."""
+    nodes = Counter(member.region for member in topology.members if member.weight > 0)
+    return tuple(
+        Region(name, min(replicas, nodes[name]))
+        for name, replicas, _ in topology.regions
+        if nodes[name]
+    )
+
+
+def _fitting(keyspace: Keyspace, owning: int, regions: Sequence[Region]) -> Keyspace:
     """Cap n, r and w at the number of nodes, which may be below n after a disaster recovery."""
     n = min(keyspace.n, owning)
     r, w = min(keyspace.r, n), min(keyspace.w, n)
-    return dataclasses.replace(keyspace, n=n, r=r, w=w, generation=0, feed_since=0)
+    if fixed := fixed_numbers(regions):
+        n, r, w = fixed["n"], fixed["r"], fixed["w"]
+    home = keyspace.home if any(region.name == keyspace.home for region in regions) else ""
+    return dataclasses.replace(keyspace, n=n, r=r, w=w, home=home, generation=0, feed_since=0)
 
 
 # --- reading --------------------------------------------------------------------------------------
 
 
 def _checked(source: Source) -> ClusterConfig:
-    tables = ("cluster", "node", "keyspace", "limits")
+    tables = ("cluster", "region", "node", "keyspace", "limits")
     source.refuse_unknown(source.data, tables, path=(), label="top level")
     cluster = _cluster(source)
     nodes = _nodes(source)
@@ -229,7 +269,8 @@ def _checked(source: Source) -> ClusterConfig:
         raise source.error(
             "every node has weight 0; at least one node must store data", ("node", 0)
         )
-    keyspaces = _keyspaces(source, owning)
+    regions = read_regions(source, _members(nodes))
+    keyspaces = _keyspaces(source, owning, regions)
     limits = _limits(source)
     _refuse_large_values(source, limits, max(keyspace.n for keyspace in keyspaces))
     heading = _HEADING_EPOCH.search(source.text)
@@ -239,6 +280,7 @@ def _checked(source: Source) -> ClusterConfig:
         nodes=nodes,
         keyspaces=keyspaces,
         limits=limits,
+        regions=regions,
         certs=cluster["certs"],
         warnings=tuple(_warnings(keyspaces)),
         epoch=int(heading[1]) if heading else 0,
@@ -307,22 +349,26 @@ def _refuse_taken_ports(source: Source, nodes: Sequence[NodeConfig]) -> None:
             raise source.error(text, ("node", at), "address")
 
 
-def _keyspaces(source: Source, nodes: int) -> tuple[Keyspace, ...]:
+def _keyspaces(source: Source, nodes: int, regions: Sequence[Region]) -> tuple[Keyspace, ...]:
     tables = source.data.get("keyspace", {})
     named = isinstance(tables, dict) and all(isinstance(t, dict) for t in tables.values())
     if not named:
         raise source.error("a keyspace table needs a name: write [keyspace.NAME]", ("keyspace",))
     tables = {DEFAULT_KEYSPACE: {}} | tables
-    return tuple(_keyspace(source, name, table, nodes) for name, table in tables.items())
+    return tuple(_keyspace(source, name, table, nodes, regions) for name, table in tables.items())
 
 
-def _keyspace(source: Source, name: str, table: Mapping[str, Any], nodes: int) -> Keyspace:
+def _keyspace(
+    source: Source, name: str, table: Mapping[str, Any], nodes: int, regions: Sequence[Region]
+) -> Keyspace:
     path, label = ("keyspace", name), f"keyspace {name}"
     if not KEYSPACE_NAME.allows(name):
         text = f"a keyspace name must be {KEYSPACE_NAME.words}, not {toml.shown(name)}"
         raise source.error(text, path)
     found = source.settings(table, KEYSPACE, path=path, label=label)
-    n = found["n"] = table.get("n", min(3, nodes))
+    if fault := numbers_fault(name, table, regions):
+        raise source.error(fault.text, path, fault.key)
+    n = found["n"] = table.get("n", sum(region.replicas for region in regions) or min(3, nodes))
     if n > nodes:
         idle = " (not counting nodes of weight 0)" if nodes < len(source.data["node"]) else ""
         text = f"{label}: n is {n}, more than the number of nodes, {nodes}{idle}"
@@ -338,7 +384,12 @@ def _keyspace(source: Source, name: str, table: Mapping[str, Any], nodes: int) -
     found["durability"] = Durability(found["durability"])
     found["max_bytes"] = parse_size(found["max_bytes"])
     found["evict"] = Evict(found["evict"])
-    return Keyspace(name=name, **found)
+    found["consistency"] = Consistency(found["consistency"])
+    found["home"] = found["home"] or ""
+    keyspace = Keyspace(name=name, **found)
+    if fault := keyspace_fault(keyspace, regions):
+        raise source.error(fault.text, path, fault.key)
+    return keyspace
 
 
 def _limits(source: Source) -> Limits:
@@ -388,13 +439,20 @@ def render(config: ClusterConfig) -> str:
     """Return a configuration as cluster.toml text. Limits at their defaults are omitted."""
     blocks = [
         _block("[cluster]", {setting.key: getattr(config, setting.key) for setting in CLUSTER}),
-        *[_block("[[node]]", dataclasses.asdict(node)) for node in config.nodes],
+        *[_block(f"[region.{_bare(r.name)}]", {"replicas": r.replicas}) for r in config.regions],
+        *[_block("[[node]]", _node_values(node)) for node in config.nodes],
         *[_block(f"[keyspace.{_bare(k.name)}]", _keyspace_values(k)) for k in config.keyspaces],
     ]
     usual, limits = dataclasses.asdict(Limits()), dataclasses.asdict(config.limits)
     changed = {key: value for key, value in limits.items() if value != usual[key]}
     heading = _HEADING.format(config.name, config.epoch) if config.epoch else ""
     return heading + "\n".join([*blocks, _block("[limits]", changed)] if changed else blocks)
+
+
+def _node_values(node: NodeConfig) -> dict[str, object]:
+    # The default region is omitted, because releases before 0.4.0 reject the key.
+    region = None if node.region == DEFAULT_REGION else node.region
+    return dataclasses.asdict(node) | {"region": region}
 
 
 def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:
@@ -404,6 +462,9 @@ def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:
     values["notify_keyspace_events"] = keyspace.notify_keyspace_events or None
     values["max_bytes"] = keyspace.max_bytes or None
     values["evict"] = None if keyspace.evict is Evict.NONE else keyspace.evict
+    values["home"] = keyspace.home or None
+    if keyspace.consistency is Consistency.GLOBAL:
+        values["consistency"] = None
     if keyspace.isolate_commands:
         values["isolate_commands"] = None
     return {setting.key: values[setting.key] for setting in KEYSPACE}
@@ -432,6 +493,7 @@ def render_defaults() -> str:
     lines = [
         "# All settings of cluster.toml. A line of the form #key = value shows the default.",
         *_described("[cluster]", CLUSTER),
+        *_described("# [region.NAME] declares a region, and has the key `replicas`.", REGION),
         *_described("[[node]]", NODE, dataclasses.asdict(config.nodes[0])),
     ]
     for node in config.nodes[1:]:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
 from kvnode.core.ring.keyspaces.notification_flags import EXPIRIES_FEED_S, FLAGS
-from kvnode.core.ring.topology import Durability, Evict, Resolve
+from kvnode.core.ring.topology import DEFAULT_REGION, Consistency, Durability, Evict, Resolve
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.toml import Setting
@@ -22,6 +22,7 @@ REPLICAS_MAX: Final = 32
 TTL_S_MAX: Final = 10 * 365 * 86_400
 
 KEYSPACE_NAME: Final = toml.name(KEYSPACE_NAME_BYTES_MAX)
+REGION_NAME: Final = toml.NODE_ID
 
 CLUSTER: Final = (
     Setting(key="name", kind=KEYSPACE_NAME, default="kvnode", doc="The name of the cluster."),
@@ -42,6 +43,18 @@ CLUSTER: Final = (
         "set, every port uses TLS and every caller must authenticate.",
     ),
 )
+REGION: Final = (
+    Setting(
+        key="replicas",
+        kind=toml.whole(1, REPLICAS_MAX),
+        default=None,
+        derived_default="3, or the number of the region's nodes if that is less",
+        unit="replicas",
+        doc="The replicas of every key in this region. With several regions, every keyspace's n "
+        "is the sum of their replicas, and its r and w are a majority of n. With one region, "
+        "this is the default n of the keyspaces in this file.",
+    ),
+)
 NODE: Final = (
     Setting(
         key="id",
@@ -53,6 +66,13 @@ NODE: Final = (
         kind=toml.ADDRESS,
         doc="The host:port for clients and peers. Put an IPv6 host in brackets. Metrics and "
         f"health checks are served on this port plus {toml.HTTP_PORT_OFFSET}.",
+    ),
+    Setting(
+        key="region",
+        kind=REGION_NAME,
+        default=DEFAULT_REGION,
+        doc="The node's region, which a [region.NAME] table declares. It never changes. Racks "
+        "are counted within a region.",
     ),
     Setting(
         key="rack",
@@ -100,6 +120,21 @@ KEYSPACE: Final = (
         unit="replicas",
         doc="Replicas that must store a write durably before it is acknowledged. Defaults to "
         "a majority of n.",
+    ),
+    Setting(
+        key="consistency",
+        kind=toml.one_of(Consistency),
+        default="global",
+        doc='The replicas that a request waits for if there are several regions. "local" is a '
+        'majority in the region of the request, "global" a majority of all replicas, and "each" '
+        'a majority in every region. "local" requires resolve = "newest" or "siblings".',
+    ),
+    Setting(
+        key="home",
+        kind=REGION_NAME,
+        default=None,
+        derived_default="the first region",
+        doc="The region in which conditional calls are proposed.",
     ),
     Setting(
         key="sloppy",

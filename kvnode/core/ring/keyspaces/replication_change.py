@@ -1,4 +1,4 @@
-"""Changes a keyspace's n, r or w while it is in use.
+"""Changes a keyspace's n, r, w or consistency level while it is in use.
 
 For a while the keyspace has both sets of values, and every write must satisfy both. There are two
 stages:
@@ -106,7 +106,7 @@ def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int
     """
     if keyspace.stage is not TransferStage.HANDING_OVER or keyspace.other is None:
         return ()
-    n, r, _ = keyspace.other
+    n, r, _, _ = keyspace.other
     behind = {
         member.number
         for member in topology.members
@@ -135,10 +135,10 @@ def _can_switch_at_once(old: ReplicationSettings, new: ReplicationSettings) -> b
     """Return whether the new n, r and w can take effect at once, with some nodes still using the
     old.
 
-    That requires the same n and a w that is not larger. Old read quorums must also overlap new
+    That requires the same n and level, and no larger w. Old read quorums must also overlap new
     write quorums and vice versa, unless r + w <= n holds under both settings anyway.
     """
-    if old.n != new.n or new.w > old.w:
+    if old.n != new.n or new.w > old.w or old.consistency is not new.consistency:
         return False
     meets = old.r + new.w > new.n and new.r + old.w > new.n
     return meets or (old.r + old.w <= old.n and new.r + new.w <= new.n)
@@ -148,9 +148,9 @@ def _next(keyspace: Keyspace, epoch: int) -> Keyspace:
     if keyspace.stage is TransferStage.HANDING_OVER:
         return _completed(keyspace, epoch)
     assert keyspace.other is not None
-    n, r, w = keyspace.other
+    n, r, w, level = keyspace.other
     old, stage = keyspace.numbers, TransferStage.HANDING_OVER
-    return replace(keyspace, n=n, r=r, w=w, other=old, stage=stage, since=epoch)
+    return replace(keyspace, n=n, r=r, w=w, consistency=level, other=old, stage=stage, since=epoch)
 
 
 def _completed(keyspace: Keyspace, epoch: int) -> Keyspace:
@@ -167,8 +167,10 @@ def _existing_owners_must_catch_up(old: ReplicationSettings, new: ReplicationSet
     """Return whether the existing owners must also catch up before a new n, r and w take effect.
 
     Each owner may lack writes that only w owners received, and w copies can be too few for the new
-    quorums.
+    quorums. The quorums of two different levels need not overlap at all.
     """
+    if old.consistency is not new.consistency:
+        return True
     lacking = old.n - old.w
     return new.n < old.n or new.n - new.w < lacking or new.r <= lacking
 
