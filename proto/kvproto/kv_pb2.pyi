@@ -3548,6 +3548,8 @@ class Change(_message.Message):
     SET_FEED_FIELD_NUMBER: _builtins.int
     SET_REGIONS_FIELD_NUMBER: _builtins.int
     SET_LIMIT_FIELD_NUMBER: _builtins.int
+    ADD_REGION_FIELD_NUMBER: _builtins.int
+    REMOVE_REGION_FIELD_NUMBER: _builtins.int
     WEIGHS_FIELD_NUMBER: _builtins.int
     drop_keyspace: _builtins.str
     transfers: Global___TransferOrder.ValueType
@@ -3560,7 +3562,7 @@ class Change(_message.Message):
     def alter_keyspace(self) -> Global___KeyspaceSettings: ...
     @_builtins.property
     def add_node(self) -> Global___Member:
-        """Uses `id`, `address`, `rack` and `weight`."""
+        """Uses `id`, `address`, `region`, `rack` and `weight`."""
 
     @_builtins.property
     def remove_node(self) -> Global___NodeLeaves: ...
@@ -3594,6 +3596,12 @@ class Change(_message.Message):
     def set_limit(self) -> Global___KeyspaceLimit:
         """May follow the create_keyspace of the same request."""
 
+    @_builtins.property
+    def add_region(self) -> Global___RegionJoins:
+        """The same request adds the region's nodes."""
+
+    @_builtins.property
+    def remove_region(self) -> Global___RegionLeaves: ...
     def __init__(
         self,
         *,
@@ -3613,13 +3621,15 @@ class Change(_message.Message):
         set_feed: Global___KeyspaceFeed | None = ...,
         set_regions: Global___KeyspaceRegions | None = ...,
         set_limit: Global___KeyspaceLimit | None = ...,
+        add_region: Global___RegionJoins | None = ...,
+        remove_region: Global___RegionLeaves | None = ...,
         weighs: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "set_regions", b"set_regions", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "add_region", b"add_region", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_region", b"remove_region", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "set_regions", b"set_regions", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "set_regions", b"set_regions", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "add_region", b"add_region", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_region", b"remove_region", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_feed", b"set_feed", "set_isolation", b"set_isolation", "set_limit", b"set_limit", "set_node", b"set_node", "set_regions", b"set_regions", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation", "set_feed", "set_regions", "set_limit"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation", "set_feed", "set_regions", "set_limit", "add_region", "remove_region"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3784,6 +3794,59 @@ class NodeLeaves(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeLeaves: _TypeAlias = NodeLeaves  # noqa: Y015
+
+@_typing.final
+class RegionJoins(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    replicas: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        replicas: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "replicas", b"replicas"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionJoins: _TypeAlias = RegionJoins  # noqa: Y015
+
+@_typing.final
+class RegionLeaves(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    ACCEPT_LOSS_FIELD_NUMBER: _builtins.int
+    HOME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    lost: _builtins.bool
+    """The region is permanently gone. Without a majority, the change is a recovery."""
+    accept_loss: _builtins.bool
+    """Required with `lost`."""
+    home: _builtins.str
+    """The new home of the keyspaces whose home is this region."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        lost: _builtins.bool = ...,
+        accept_loss: _builtins.bool = ...,
+        home: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_loss", b"accept_loss", "home", b"home", "lost", b"lost", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionLeaves: _TypeAlias = RegionLeaves  # noqa: Y015
 
 @_typing.final
 class NodesLost(_message.Message):

@@ -28,7 +28,14 @@ from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.paxos.backoff import ProposerBackoff
 from kvnode.core.paxos.enabling import ENABLING_ID
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
-from kvnode.core.paxos.recovery import QuorumRecovery, check_names, is_recovery, lost_in
+from kvnode.core.paxos.recovery import (
+    QuorumRecovery,
+    check_names,
+    in_lost_regions,
+    is_recovery,
+    lost_in,
+    with_recovery,
+)
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import (
     FLUSH_ID_PREFIX,
@@ -156,6 +163,7 @@ class Proposer:
 
     def submit(self, proposal: Proposal) -> None:
         """Queue a proposal. Its `done` callback receives the outcome."""
+        proposal.changes = with_recovery(proposal.changes, self._topology, self._known_store_ids)
         if is_recovery(proposal.changes):
             self.recovery.submit(proposal, self._topology, self._near)
             return
@@ -178,6 +186,7 @@ class Proposer:
         Raises:
             InvalidChange: A recovery is not allowed in the current state.
         """
+        changes = with_recovery(changes, self._topology, self._known_store_ids)
         if is_recovery(changes):
             check_names(changes, self._topology, self._number, self._near)
             check_recovery(self._topology, lost_in(changes), self._known_store_ids)
@@ -475,7 +484,7 @@ class Proposer:
     def _obstacle_to(self, proposal: Proposal) -> str:
         if any(isinstance(change, EnableConditionalWrites) for change in proposal.changes):
             return ""  # kvnode.core.paxos.enabling has checked the release of every member.
-        return self._obstacle(proposal.lost)
+        return self._obstacle({*proposal.lost, *in_lost_regions(proposal.changes, self._topology)})
 
     def _obstacle(self, lost: Collection[str] = ()) -> str:
         """Return an error message if a voter may run a release that does not support topology

@@ -27,8 +27,8 @@ from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.paxos.backoff import ProposerBackoff
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
-from kvnode.core.ring.changes import Change, InvalidChange, NameVoter, changed
-from kvnode.core.ring.membership import Recover, check_recovery
+from kvnode.core.ring.changes import Change, InvalidChange, NameVoter, RemoveRegion, changed
+from kvnode.core.ring.membership import Recover, can_decide, check_recovery
 from kvnode.core.ring.topology import Member, Topology
 
 RECOVERY = b"recovery"
@@ -230,9 +230,13 @@ class QuorumRecovery:
         check_recovery(topology, lost_in(proposal.changes), store_ids)
         low = (self._actor + self._tries) & _LOW
         epoch = generation_of(base) + 1 << _HALF | max(1, low)
-        lost = tuple(name for name in lost_in(proposal.changes) if base.member(name) is not None)
+        regions = [each for each in _lost_regions(proposal.changes) if base.region(each.name)]
+        others = {member.id for member in base.members} - {*in_lost_regions(regions, base)}
+        lost = tuple(name for name in lost_in(proposal.changes) if name in others)
         named = (NameVoter(*entry) for entry in store_ids.items())
-        return self._encode(changed(base, (Recover(lost), *named), proposal.id, epoch=epoch))
+        return self._encode(
+            changed(base, (*regions, Recover(lost), *named), proposal.id, epoch=epoch)
+        )
 
     def _request(self, ballot: Ballot, topology: Topology, out: Outbox) -> None:
         assert self._proposal is not None
@@ -248,6 +252,28 @@ class QuorumRecovery:
         proposal, self._proposal = self._proposal, None
         if proposal is not None:
             proposal.done(outcome)
+
+
+def with_recovery(
+    changes: Sequence[Change], topology: Topology, store_ids: Mapping[int, int]
+) -> tuple[Change, ...]:
+    """Return the changes as a recovery, if the regions that they declare lost leave no majority."""
+    lost = in_lost_regions(changes, topology)
+    if lost and is_recovery(changes):
+        lost += lost_in(changes)
+    elif not lost or can_decide(topology, lost, store_ids):
+        return tuple(changes)
+    return (*(each for each in changes if not isinstance(each, Recover)), Recover(lost))
+
+
+def in_lost_regions(changes: Sequence[Change], topology: Topology) -> tuple[str, ...]:
+    """Return the members of the regions that these changes declare lost."""
+    names = {region.name for region in _lost_regions(changes)}
+    return tuple(member.id for member in topology.members if member.region in names)
+
+
+def _lost_regions(changes: Sequence[Change]) -> list[RemoveRegion]:
+    return [change for change in changes if isinstance(change, RemoveRegion) and change.lost]
 
 
 def is_recovery(changes: Sequence[Change]) -> bool:
@@ -266,13 +292,13 @@ def check_names(
     here: NodeNumber,
     near: Collection[NodeNumber],
 ) -> None:
-    """Check that a recovery from a lost majority is the only change in `changes`, and that every
+    """Check that a recovery from a lost majority changes nothing but lost regions, and that every
     member declared lost is unreachable.
 
     Raises:
         InvalidChange: Either condition is not met.
     """
-    if len(changes) > 1:
+    if len(changes) - len(_lost_regions(changes)) > 1:
         raise InvalidChange(
             "a recovery cannot be combined with other changes; make them afterwards"
         )
@@ -283,6 +309,8 @@ def check_names(
                 f"{name} is not a member; name the members that are permanently lost"
             )
         if member.number in (here, *near):
+            if name in in_lost_regions(changes, topology):
+                raise InvalidChange(f"{name} is reachable, so region {member.region} is not lost")
             raise InvalidChange(
                 f"{name} is reachable, so it is not lost; leave it out, even if its disk was lost"
             )

@@ -13,6 +13,8 @@ from kvnode.core.rebalance.steps import BlockReason, TransferBlocker, openings
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
+from kvnode.core.ring.regions.layout import changing_region, placed_regions
+from kvnode.core.ring.regions.stages import absent_members
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, Keyspace, TransferStage
 from kvproto.formatting import count, listed, size
@@ -25,12 +27,31 @@ def waiting(topology: Topology, view: ClusterView) -> tuple[str, ...]:
     lines = [f"paused: {what} will move after `kvnode transfers --resume`"] if paused else []
     for keyspace in topology.altering:
         lines += _altering(topology, keyspace, view)
+    lines += _region(topology, view)
     lines += _newcomers(topology, view)
     lines += _old_owners(topology, view)
     lines += _members(topology, view)
     if not (topology.transfers or topology.goals or topology.altering):
         lines += [*_unmade(topology)] or _narrow(topology)
     return tuple(lines)
+
+
+def _region(topology: Topology, view: ClusterView) -> Iterator[str]:
+    """Yield the reasons why a joining or leaving region cannot take its next step."""
+    if (region := changing_region(topology)) is None:
+        return
+    what = f"region {region.name}"
+    if topology.is_paused:
+        yield f"paused: {what} is {region.state} until `kvnode transfers --resume`"
+    for member in absent_members(topology, view):
+        ways = "start it, or run `kvnode transfers --cancel`"
+        yield f"{member.id} is unreachable, which blocks {what}: {ways}"
+
+
+def _possible_replicas(topology: Topology) -> int:
+    """Return the number of a partition's positions for which there are nodes."""
+    owners = Counter(member.region for member in topology.members if member.owns)
+    return sum(min(owners[name], replicas) for name, replicas, _ in placed_regions(topology))
 
 
 def _altering(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Iterator[str]:
@@ -109,7 +130,7 @@ def _old_owners(topology: Topology, view: ClusterView) -> Iterator[str]:
 
 def _unmade(topology: Topology) -> Iterator[str]:
     """Yield a line if a cancelled transfer has left partitions with too few replicas."""
-    could = min(sum(member.owns for member in topology.members), topology.replicas)
+    could = _possible_replicas(topology)
     rows = topology.owner_numbers
     if lacking := sum(sum(each != VACANT for each in row) < could for row in rows):
         what = count(lacking, "partition")
@@ -125,7 +146,7 @@ def _narrow(topology: Topology) -> Iterator[str]:
     This happens because a node further down a preference list never moves up into a lost node's
     position. Only a newly added node can take that position.
     """
-    owners = sum(member.owns for member in topology.members)
+    owners = _possible_replicas(topology)
     for keyspace in topology.keyspaces:
         could = min(owners, keyspace.n)
         rows = (topology.current_replicas(each, keyspace.n) for each in range(topology.partitions))

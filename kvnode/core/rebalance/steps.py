@@ -15,7 +15,7 @@ Invariants:
   but none for which it lacks disk space.
 - No partition starts to move while a keyspace's n, r or w is changing.
 
-The steps of such keyspace changes, and of members that join and leave, are computed here too.
+This includes the steps of such keyspace changes, and of members and regions that join and leave.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from kvnode.core.constants import DEPARTED_MAX, TRANSFER_ROOM, TRANSFER_WINDOW_B
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists, terms_after
+from kvnode.core.ring.regions import stages
+from kvnode.core.ring.regions.layout import changing_region
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import (
     VACANT,
@@ -37,6 +39,7 @@ from kvnode.core.ring.types import (
     Member,
     MemberState,
     PreferenceList,
+    RegionState,
     TransferStage,
 )
 
@@ -44,6 +47,8 @@ from kvnode.core.ring.types import (
 def is_moving(topology: Topology) -> bool:
     """Return whether any rebalancing, keyspace change, join or departure is unfinished."""
     is_still = all(member.state is MemberState.JOINED for member in topology.members)
+    if topology.is_multi_region and changing_region(topology):
+        return True
     return bool(topology.transfers or topology.goals or topology.altering) or not is_still
 
 
@@ -55,6 +60,8 @@ def due(topology: Topology, view: ClusterView) -> Topology | None:
     if not is_moving(topology):
         return None
     if topology.altering and (following := replication_change.step(topology, view)) is not None:
+        return following
+    if (following := stages.step(topology, view)) is not None:
         return following
     rows = PreferenceLists(topology, topology.epoch + 1)
     _end_stages(topology, view, rows)
@@ -196,10 +203,12 @@ def _members(topology: Topology, view: ClusterView, rows: PreferenceLists) -> tu
     removed once it holds no data, unless the remaining voters would then lack a reachable majority.
     """
     arriving, holding = _arriving(topology, rows), _holding(rows)
+    changing = {each.name for each in topology.regions if each.state is not RegionState.JOINED}
     everyone = tuple(
         replace(member, state=MemberState.JOINED)
         if member.state is MemberState.JOINING
         and member.number not in arriving
+        and member.region not in changing
         and view.is_reporting(member.number)
         else member
         for member in topology.members

@@ -33,13 +33,23 @@ from kvnode.core.ring.membership import SetNode as SetNode
 from kvnode.core.ring.membership import SteerTransfers as SteerTransfers
 from kvnode.core.ring.membership import TransferAction as TransferAction
 from kvnode.core.ring.preference_lists import terms_after
+from kvnode.core.ring.regions.layout import changing_region
+from kvnode.core.ring.regions.requests import AddRegion as AddRegion
+from kvnode.core.ring.regions.requests import (
+    RegionChange,
+    check_new_nodes,
+    check_regions_joined,
+    reverted,
+    with_region,
+    without_region,
+)
+from kvnode.core.ring.regions.requests import RemoveRegion as RemoveRegion
 from kvnode.core.ring.targets import with_targets
 from kvnode.core.ring.topology import (
     AppliedChange,
     DroppedKeyspace,
     Keyspace,
     MemberState,
-    RegionState,
     ReplicationSettings,
     Topology,
     TransferStage,
@@ -87,7 +97,7 @@ class EnableConditionalWrites(NamedTuple):
 
 
 KeyspaceChange = CreateKeyspace | AlterKeyspace | DropKeyspace | FlushKeyspaces
-Change = KeyspaceChange | MemberChange | UserChange | EnableConditionalWrites
+Change = KeyspaceChange | MemberChange | RegionChange | UserChange | EnableConditionalWrites
 
 
 def changed(
@@ -101,11 +111,14 @@ def changed(
         InvalidChange: A change cannot be applied.
     """
     epoch = topology.epoch + 1 if epoch is None else epoch
-    following, membership = topology, None
+    following, member_changes = topology, []
     for change in changes:
         if isinstance(change, MemberChange):
-            membership = membership or MembershipEditor(topology)
-            membership.make(change)
+            member_changes.append(change)
+        elif isinstance(change, AddRegion):
+            following = with_region(following, change)
+        elif isinstance(change, RemoveRegion):
+            following = without_region(following, change, epoch)
         elif isinstance(change, UserChange):
             users = with_user(following.users, change, epoch)
             following = replace(following, users=users)
@@ -116,12 +129,12 @@ def changed(
     if any(
         each.stage is TransferStage.FILLING and each.since == epoch for each in following.altering
     ):
-        _check_not_rebalancing(topology, membership)
-    if membership is not None:
-        membership.needs_reassignment &= not (topology.altering and _is_steering(changes))
-        following = with_targets(
-            _reconcile_with_keyspace_change(following, membership, epoch), membership, epoch
-        )
+        _check_not_rebalancing(topology, member_changes)
+    added = next((change for change in changes if isinstance(change, AddRegion)), None)
+    if member_changes:
+        following = _with_members(following, member_changes, epoch, adds_region=bool(added))
+    if added:
+        check_new_nodes(topology, following, added)
     for keyspace in following.keyspaces:
         if keyspace is not topology.keyspace(keyspace.name):
             _refuse(keyspace_fault(keyspace, following.regions))
@@ -133,6 +146,23 @@ def changed(
         made=_most_recent([*topology.made, AppliedChange(change_id, epoch)]),
         terms=terms_after(topology, following.terms, lists, moving, epoch),
     )
+
+
+def _with_members(
+    topology: Topology, changes: Sequence[MemberChange], epoch: int, *, adds_region: bool
+) -> Topology:
+    membership = MembershipEditor(topology)
+    for change in changes:
+        membership.make(change)
+    is_altering = topology.altering or changing_region(topology)
+    if adds_region or (is_altering and _is_steering(changes)):
+        membership.needs_reassignment = False
+    if (membership.needs_reassignment or membership.successors) and not membership.lost:
+        check_regions_joined(topology, "move replicas")
+    topology = _reconcile_with_keyspace_change(topology, membership, epoch)
+    if membership.is_cancelled:
+        topology = reverted(topology)
+    return with_targets(topology, membership, epoch)
 
 
 def _most_recent(made: list[AppliedChange]) -> tuple[AppliedChange, ...]:
@@ -147,14 +177,14 @@ def _most_recent(made: list[AppliedChange]) -> tuple[AppliedChange, ...]:
     return tuple(made[-CHANGES_KNOWN:])
 
 
-def _check_not_rebalancing(topology: Topology, membership: MembershipEditor | None) -> None:
+def _check_not_rebalancing(topology: Topology, member_changes: Sequence[MemberChange]) -> None:
     """Check that no rebalancing is in progress when a keyspace's n, r or w starts to change.
 
     Raises:
         InvalidChange: Replicas are moving or members are changing.
     """
     all_joined = all(member.state is MemberState.JOINED for member in topology.members)
-    if membership is not None or topology.transfers or topology.goals or not all_joined:
+    if member_changes or topology.transfers or topology.goals or not all_joined:
         raise InvalidChange(
             "cannot change n, r or w during rebalancing: wait until that is done, or "
             "cancel it (kvnode transfers)"
@@ -208,7 +238,7 @@ def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: i
         raise InvalidChange(f"a keyspace's name must be printable text of 1 to {most} bytes")
     if len(topology.keyspaces) >= KEYSPACES_MAX:
         raise InvalidChange(f"a cluster has at most {KEYSPACES_MAX:,} keyspaces")
-    _check_regions_joined(topology, f"create keyspace {name}")
+    check_regions_joined(topology, f"create keyspace {name}")
     _refuse(numbers_fault(name, settings, topology.regions))
     settings = {**settings, **fixed_numbers(topology.regions)}
     nodes = sum(member.owns for member in topology.members)
@@ -226,7 +256,7 @@ def _altered(
     numbers = {name: settings[name] for name in ReplicationSettings._fields if name in settings}
     _refuse(numbers_fault(keyspace.name, numbers, topology.regions))
     if settings.get("home", keyspace.home) != keyspace.home:
-        _check_regions_joined(topology, f"change the home of keyspace {keyspace.name}")
+        check_regions_joined(topology, f"change the home of keyspace {keyspace.name}")
     is_new = keyspace.generation == epoch and not keyspace.flushed
     if is_new or not (topology.is_multi_region or keyspace.other):
         # The level needs no stages, because no read can miss an earlier write.
@@ -251,7 +281,7 @@ def _altered(
         if keyspace.other is not None:
             text = _describe_change(keyspace)
             raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
-        _check_regions_joined(topology, f"change the level of keyspace {keyspace.name}")
+        check_regions_joined(topology, f"change the level of keyspace {keyspace.name}")
         now = altered(now, _target_settings(topology, now, numbers), epoch)
     kept = (now if each is keyspace else each for each in topology.keyspaces)
     return with_keyspaces(with_vacancies_last(topology) if numbers else topology, kept)
@@ -344,15 +374,6 @@ def _new_keyspace(name: str, settings: Mapping[str, Any]) -> Keyspace:
 def _refuse(fault: SettingFault | None) -> None:
     if fault is not None:
         raise InvalidChange(fault.text)
-
-
-def _check_regions_joined(topology: Topology, action: str) -> None:
-    for region in topology.regions:
-        if region.state is not RegionState.JOINED:
-            raise InvalidChange(
-                f"cannot {action} while region {region.name} is {region.state}: wait until that "
-                "is done (kvnode transfers)"
-            )
 
 
 def _check_replication_factor(name: str, n: int, nodes: int) -> None:

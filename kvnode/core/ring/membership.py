@@ -6,11 +6,13 @@ or WITHDRAWING if it had not finished joining, until it holds nothing.
 Invariants:
 - A member number is never reused.
 - A member that is declared lost is gone from the next epoch on.
-- Enough nodes remain for the largest n, except after a recovery or the loss of a member.
+- Enough nodes remain for the largest n and for each region's replicas, except after a recovery or
+  the loss of a member.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import Enum, auto
@@ -18,8 +20,10 @@ from typing import NamedTuple, assert_never
 
 from kvnode.core.constants import NODES_MAX
 from kvnode.core.ring.errors import InvalidChange, UnknownName
+from kvnode.core.ring.regions.layout import placed_regions
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import Member, MemberState, NodeId
+from kvnode.core.ring.types import Member, MemberState, NodeId, RegionState
+from kvproto.formatting import count, listed
 
 
 class AddNode(NamedTuple):
@@ -31,6 +35,8 @@ class AddNode(NamedTuple):
     weight: float = 1.0
     voter: int = 0
     """The id of the node's data directory (its store id); see `Member.voter`."""
+    region: str = ""
+    """The node's region, which may be omitted if the cluster has only one."""
 
 
 class RemoveNode(NamedTuple):
@@ -143,6 +149,7 @@ class MembershipEditor:
         "_is_recovery",
         "_members",
         "_owners_before",
+        "_regions",
         "accepts_loss",
         "is_cancelled",
         "is_paused",
@@ -155,7 +162,8 @@ class MembershipEditor:
     def __init__(self, topology: Topology) -> None:
         """Start with the members of a topology."""
         self._members = {member.number: member for member in topology.members}
-        self._owners_before = sum(member.owns for member in topology.members)
+        self._owners_before = Counter(member.region for member in topology.members if member.owns)
+        self._regions = [each.name for each in topology.regions or placed_regions(topology)]
         self._is_recovery = False
         self.next_number = topology.next_number
         self.is_paused = topology.is_paused
@@ -211,6 +219,8 @@ class MembershipEditor:
         Raises:
             InvalidChange: A keyspace's n would exceed the number of nodes.
         """
+        if topology.is_multi_region:
+            self._check_regions(topology)
         owners = sum(member.owns for member in self.members)
         largest = max(topology.keyspaces, key=lambda keyspace: keyspace.copies)
         if self._is_recovery and owners:
@@ -218,7 +228,7 @@ class MembershipEditor:
                 for number, member in self._members.items():
                     if member.stays:
                         self._alter(number, state=MemberState.JOINED)
-        elif not owners or owners < min(largest.copies, self._owners_before):
+        elif not owners or owners < min(largest.copies, self._owners_before.total()):
             left = f"{owners} nodes" if owners > 1 else "1 node" if owners else "no node"
             text = f"keyspace {largest.name} has n = {largest.copies} and {left} would be left"
             few = f"`kvnode keyspace alter {largest.name} --n {max(1, owners)}`"
@@ -226,13 +236,27 @@ class MembershipEditor:
                 f"{text}: add a node first or in the same change, or run {few} first"
             )
 
-    def on_cancelled(self, holders: Collection[int], replicas: int) -> None:
+    def _check_regions(self, topology: Topology) -> None:
+        owners = Counter(member.region for member in self.members if member.owns)
+        placed = placed_regions(topology)
+        for region in topology.regions:
+            name, replicas, state = region
+            if state is RegionState.LEAVING and region not in placed:
+                continue
+            if owners[name] < max(1, min(replicas, self._owners_before[name])):
+                raise InvalidChange(
+                    f"region {name} has {count(replicas, 'replica')}, and would be left with "
+                    f"{count(owners[name], 'node')}: add a node to it in the same change, or "
+                    f"remove the whole region with `kvnode region remove {name}`"
+                )
+
+    def on_cancelled(self, holders: Collection[int], replicas: Mapping[str, int]) -> None:
         """Update the members' states after a rebalancing was cancelled.
 
         Members that were leaving stay if they still hold partitions. A joining node without
-        partitions leaves again, unless it is needed to have `replicas` nodes.
+        partitions leaves again, unless it is needed for the `replicas` of its region.
         """
-        owners = 0
+        owners = Counter[str]()
         for number, member in sorted(
             self._members.items(), key=lambda each: each[0] not in holders
         ):
@@ -241,10 +265,12 @@ class MembershipEditor:
                 state = MemberState.JOINING if is_new else MemberState.JOINED
                 self._alter(number, state=state)
             elif is_new:
-                is_needed = member.weight > 0 and owners < replicas
+                is_needed = member.weight > 0 and owners[member.region] < replicas.get(
+                    member.region, 0
+                )
                 state = MemberState.JOINING if is_needed else MemberState.WITHDRAWING
                 self._alter(number, state=state)
-            owners += self._members[number].owns
+            owners[member.region] += self._members[number].owns
 
     def _alter(self, number: int, **changes: object) -> None:
         self._members[number] = replace(self._members[number], **changes)  # type: ignore[arg-type]
@@ -256,6 +282,8 @@ class MembershipEditor:
             self.needs_reassignment = True
         elif not known.stays:
             raise InvalidChange(f"{known.id} is leaving the cluster: add it again once it has left")
+        elif change.region not in ("", known.region):
+            raise InvalidChange(f"{known.id} is in region {known.region}, which never changes")
         elif known.address != change.address:
             text = f"{known.id} is already a member, at {known.address}"
             raise InvalidChange(
@@ -264,6 +292,12 @@ class MembershipEditor:
 
     def _join(self, new: AddNode) -> int:
         self._take_address(new.address)
+        region = new.region or (self._regions[0] if len(self._regions) == 1 else "")
+        if region not in self._regions:
+            raise InvalidChange(
+                f"{new.node} needs --region with one of the regions ({listed(self._regions)}); "
+                "`kvnode region add` adds a new one"
+            )
         if len(self._members) >= NODES_MAX:
             raise InvalidChange(f"a cluster has at most {NODES_MAX:,} nodes")
         number, self.next_number = self.next_number, self.next_number + 1
@@ -271,6 +305,7 @@ class MembershipEditor:
             id=NodeId(new.node),
             number=number,
             address=new.address,
+            region=region,
             rack=new.rack,
             weight=new.weight,
             state=MemberState.JOINING,
@@ -283,12 +318,10 @@ class MembershipEditor:
             self.lost[member.number] = self._members.pop(member.number)
             # Its replicas are already lost, so removing it cannot violate the replication factor
             # check.
-            self._owners_before -= member.owns
+            self._owners_before[member.region] -= member.owns
             self.accepts_loss |= accepts_loss
-        elif member.stays:
-            joined = member.state is MemberState.JOINED
-            state = MemberState.LEAVING if joined else MemberState.WITHDRAWING
-            self._alter(member.number, state=state)
+        else:
+            self._members[member.number] = departing(member)
 
     def _replace(self, change: ReplaceNode) -> None:
         old, by = self._require_member(change.node), self._find(change.by)
@@ -308,7 +341,7 @@ class MembershipEditor:
         rack = old.rack if change.rack is None else change.rack
         weight = old.weight if change.weight is None else change.weight
         self._remove(old, lost=change.lost, accepts_loss=change.accepts_loss)
-        new = AddNode(change.by, change.address, rack, weight, change.voter)
+        new = AddNode(change.by, change.address, rack, weight, change.voter, old.region)
         self.successors[old.number] = self._join(new)
         self.needs_reassignment |= (rack, weight) != (old.rack, old.weight)
 
@@ -340,6 +373,11 @@ class MembershipEditor:
             names = ", ".join(member.id for member in self.members)
             raise UnknownName(f"{node} is not a member; the members are {names}")
         return found
+
+
+def departing(member: Member) -> Member:
+    """Return the member in the state in which it hands its data over and leaves."""
+    return replace(member, state=MemberState.LEAVING if member.votes else MemberState.WITHDRAWING)
 
 
 def address_reuse_advice(node: str) -> str:

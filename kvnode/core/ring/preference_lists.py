@@ -82,9 +82,10 @@ class PreferenceLists:
         """Arrange the wanted owners into a preference list.
 
         If keyspaces have different n, positions matter. The owners in the current list `held` then
-        keep their positions, and new owners fill the vacated ones.
+        keep their positions, and new owners fill the vacated ones. With several regions, `wanted`
+        already has each owner in a position of its region.
         """
-        if self.is_free:
+        if self.is_free or self._topology.is_multi_region:
             return _padded(tuple(wanted), len(held))
         kept = {*wanted} - {VACANT}
         new = iter([number for number in wanted if number in kept and number not in held])

@@ -14,12 +14,13 @@ with a smaller n in one rack.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from kvnode.core.ring.assignment.ownership import assign
+from kvnode.core.ring.assignment.regions import assign_regions
 from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.preference_lists import PreferenceLists
+from kvnode.core.ring.regions.layout import arranged, placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import (
     VACANT,
@@ -33,6 +34,8 @@ from kvproto.formatting import listed
 
 Place = tuple[int, int]
 """A (partition, owner's node number) pair."""
+Refill = Callable[[PreferenceList, Iterable[int]], PreferenceList]
+"""Gives the lost members' positions in a list to the first suitable candidates."""
 
 _NAMED_MAX = 5
 """The most partitions that an error message lists by number."""
@@ -50,13 +53,16 @@ def with_targets(topology: Topology, membership: MembershipEditor, epoch: int) -
     terms = {(each.partition, each.owner): each.epoch for each in topology.terms}
     if membership.is_cancelled:
         _cancel(lists)
-        membership.on_cancelled(_all_replicas(lists), topology.replicas)
+        replicas = {region.name: region.replicas for region in placed_regions(topology)}
+        membership.on_cancelled(_all_replicas(lists), replicas)
     if membership.needs_reassignment or membership.successors:
-        wanted = _wanted(topology, lists, membership)
+        wanted, refill = _wanted(topology, lists, membership), _refill(topology, membership)
+        if topology.is_multi_region:
+            wanted = [refill(owners, ()) for owners in wanted]
         if membership.lost:
             if not membership.accepts_loss:
                 _check_losses(topology, membership.lost)
-            terms |= _replace_lost(lists, membership.lost, wanted)
+            terms |= _replace_lost(lists, membership.lost, wanted, refill)
         _set_targets(lists, wanted)
     return lists.built(
         members=membership.members,
@@ -105,7 +111,13 @@ def _wanted(
         # the new node would be first in most preference lists.
         turn = 0 if lists.is_free else partition % len(owners)
         ends.append(owners[turn:] + owners[:turn])
-    return assign(ends, owning, partitions=topology.partitions, replicas=topology.replicas)
+    return assign_regions(
+        ends,
+        owning,
+        placed_regions(topology),
+        partitions=topology.partitions,
+        replicas=topology.replicas,
+    )
 
 
 def _renamed(owners: PreferenceList, replacements: Mapping[int, int]) -> PreferenceList:
@@ -177,7 +189,10 @@ def _is_at_risk(topology: Topology, partition: int, lost: Mapping[int, Member]) 
 
 
 def _replace_lost(
-    lists: PreferenceLists, lost: Mapping[int, Member], wanted: Sequence[PreferenceList]
+    lists: PreferenceLists,
+    lost: Mapping[int, Member],
+    wanted: Sequence[PreferenceList],
+    refill: Refill,
 ) -> dict[Place, int]:
     """Replace the lost members in all preference lists immediately.
 
@@ -194,17 +209,25 @@ def _replace_lost(
         # Prefer replacements that are not part of the partition's running transfer, because those
         # would have to start catching up again.
         replacements = sorted(wanted[partition], key=other.__contains__)
-        lists.read[partition] = now = _with_replacements(read, lost, replacements)
+        lists.read[partition] = now = refill(read, replacements)
         new = [number for number in now if number not in (VACANT, *read)]
         terms |= {(partition, number): lists.epoch for number in new}
         if transfer and transfer.stage is TransferStage.HANDING_OVER:
-            lists.moving[partition] = transfer._replace(owners=_with_replacements(other, lost, now))
+            lists.moving[partition] = transfer._replace(owners=refill(other, now))
         elif now != read:
             since = transfer.since if transfer and other == read else lists.epoch
             lists.moving[partition] = Transfer(partition, now, TransferStage.FILLING, since)
         else:
             del lists.moving[partition]
     return terms
+
+
+def _refill(topology: Topology, membership: MembershipEditor) -> Refill:
+    if not topology.is_multi_region:
+        return lambda owners, candidates: _with_replacements(owners, membership.lost, candidates)
+    regions = placed_regions(topology)
+    region_of = {member.number: member.region for member in membership.members}
+    return lambda owners, candidates: arranged((*owners, *candidates), regions, region_of)
 
 
 def _with_replacements(

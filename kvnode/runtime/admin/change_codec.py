@@ -11,12 +11,14 @@ from typing import Any
 
 from kvnode.core.constants import RECORD_BYTES_MAX
 from kvnode.core.ring.changes import (
+    AddRegion,
     AlterKeyspace,
     AlterUser,
     Change,
     CreateKeyspace,
     CreateUser,
     DropKeyspace,
+    RemoveRegion,
     RemoveUser,
 )
 from kvnode.core.ring.keyspaces.notification_flags import normalized_flags
@@ -30,7 +32,7 @@ from kvnode.core.ring.membership import (
     TransferAction,
 )
 from kvnode.core.ring.topology import Consistency, Durability, Evict, Resolve
-from kvnode.runtime.settings.keys import TTL_S_MAX
+from kvnode.runtime.settings.keys import REGION_NAME, REPLICAS_MAX, TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
 from kvproto.sizes import parse_size
@@ -53,6 +55,20 @@ def decode_changes(
     if not request.changes:
         raise ValueError("the request contains no changes")
     return tuple(_decoded(request.changes, value_bytes))
+
+
+def check_new_regions(changes: Sequence[Change], *, replicas: int, value_bytes: int) -> None:
+    """Raise ValueError if cluster.toml would refuse a region that is added to `replicas` others."""
+    for region in changes:
+        if not isinstance(region, AddRegion):
+            continue
+        if not REGION_NAME.accepts(region.name):
+            raise ValueError(f"a region needs {REGION_NAME.text}, not {region.name!r}")
+        if (n := replicas + region.replicas) > REPLICAS_MAX:
+            raise ValueError(
+                f"the regions would have {n} replicas, but at most {REPLICAS_MAX} are allowed"
+            )
+        _refuse_copies(n, value_bytes)
 
 
 def joining_nodes_of(changes: Sequence[Change]) -> dict[str, str]:
@@ -81,6 +97,11 @@ def _decoded(changes: Sequence[kv_pb2.Change], value_bytes: int) -> Iterator[Cha
                 yield AlterKeyspace(change.set_regions.name, _region_settings(change.set_regions))
             case "set_limit":
                 yield AlterKeyspace(change.set_limit.name, _limit_settings(change.set_limit))
+            case "add_region":
+                yield AddRegion(change.add_region.name, change.add_region.replicas)
+            case "remove_region":
+                gone = change.remove_region
+                yield RemoveRegion(gone.name, gone.lost, gone.accept_loss, gone.home)
             case "drop_keyspace":
                 yield DropKeyspace(change.drop_keyspace)
             case "create_user":
@@ -103,7 +124,7 @@ def _of_members(change: kv_pb2.Change) -> Change:
         case "add_node":
             new = change.add_node
             share = new.weight if change.weighs else new.weight or 1.0
-            return AddNode(new.id, new.address, new.rack or "default", share)
+            return AddNode(new.id, new.address, new.rack or "default", share, region=new.region)
         case "remove_node":
             gone = change.remove_node
             return RemoveNode(gone.node, gone.lost, gone.accept_loss)

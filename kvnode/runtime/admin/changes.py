@@ -27,7 +27,7 @@ from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.plans import plan
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.gate import Gate
-from kvnode.runtime.admin.change_codec import decode_changes, joining_nodes_of
+from kvnode.runtime.admin.change_codec import check_new_regions, decode_changes, joining_nodes_of
 from kvnode.runtime.admin.joining_nodes import meet
 from kvnode.runtime.admin.users import UserCalls, is_own_password, require_right
 from kvnode.runtime.clients.codec import STATUSES
@@ -209,7 +209,9 @@ class ChangeCalls:
         """Decode the changes and check that each joining node is reachable, or abort the call."""
         try:
             await self._users.hide_passwords(request)
-            changes = decode_changes(request, value_bytes=self._node.limits.value_bytes)
+            value_bytes, replicas = self._node.limits.value_bytes, self._node.topology.replicas
+            changes = decode_changes(request, value_bytes=value_bytes)
+            check_new_regions(changes, replicas=replicas, value_bytes=value_bytes)
             for address, node in joining_nodes_of(changes).items():
                 met = await meet(address, node, self._node.topology, tls=self._tls)
                 self._joining[address] = met

@@ -23,6 +23,7 @@ from dataclasses import replace
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import terms_after
+from kvnode.core.ring.regions.layout import changing_region
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, Keyspace, ReplicationSettings, TransferStage
 
@@ -40,13 +41,14 @@ def altered(keyspace: Keyspace, now: ReplicationSettings, epoch: int) -> Keyspac
 
 def cancelled(topology: Topology, epoch: int) -> Topology:
     """Return the topology with every change of n, r or w cancelled that reads do not use yet."""
-    return with_keyspaces(
-        topology,
-        (
-            _completed(each, epoch) if each.stage is TransferStage.FILLING else each
-            for each in topology.keyspaces
-        ),
-    )
+    keyspaces = [
+        _completed(each, epoch) if each.stage is TransferStage.FILLING else each
+        for each in topology.keyspaces
+    ]
+    if topology.is_multi_region:
+        # The low w after a region's loss describes earlier writes, and must never apply alone.
+        keyspaces = [replace(each, w=each.n // 2 + 1) for each in keyspaces]
+    return with_keyspaces(topology, keyspaces)
 
 
 def step(topology: Topology, view: ClusterView) -> Topology | None:
@@ -54,8 +56,11 @@ def step(topology: Topology, view: ClusterView) -> Topology | None:
     None.
     """
     epoch = topology.epoch + 1
+    blocked = {each.name for each in topology.altering if _is_blocked(topology, each, view)}
+    if blocked and changing_region(topology):
+        return None  # All keyspaces gain or lose a region's replicas together.
     keyspaces = [
-        each if each.stage is None or _is_blocked(topology, each, view) else _next(each, epoch)
+        each if each.stage is None or each.name in blocked else _next(each, epoch)
         for each in topology.keyspaces
     ]
     if keyspaces == [*topology.keyspaces]:

@@ -1,0 +1,1 @@
+"""Adds and removes regions while the cluster serves requests."""
