@@ -62,8 +62,8 @@ def check_new_regions(changes: Sequence[Change], *, replicas: int, value_bytes: 
     for region in changes:
         if not isinstance(region, AddRegion):
             continue
-        if not REGION_NAME.accepts(region.name):
-            raise ValueError(f"a region needs {REGION_NAME.text}, not {region.name!r}")
+        if not REGION_NAME.allows(region.name):
+            raise ValueError(f"a region needs {REGION_NAME.words}, not {region.name!r}")
         if (n := replicas + region.replicas) > REPLICAS_MAX:
             raise ValueError(
                 f"the regions would have {n} replicas, but at most {REPLICAS_MAX} are allowed"
