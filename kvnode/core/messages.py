@@ -284,6 +284,14 @@ class PeerClock:
 
 
 @dataclass(slots=True)
+class PeerRoundTrip:
+    """An event: the measured round trip to a peer in another region has changed."""
+
+    node: NodeNumber
+    microseconds: int
+
+
+@dataclass(slots=True)
 class SyncedUpTo:
     """An event: the write-ahead log is durable for all write batches up to number `turn`."""
 
@@ -353,6 +361,7 @@ Event = (
     | PeerSuspect
     | PeerResponsive
     | PeerClock
+    | PeerRoundTrip
     | SyncedUpTo
     | BackgroundRequests
     | BackgroundResponses

@@ -58,6 +58,7 @@ from kvnode.core.messages import (
     PeerReplies,
     PeerRequests,
     PeerResponsive,
+    PeerRoundTrip,
     PeerStatus,
     PeerSuspect,
     PeerUp,
@@ -95,7 +96,13 @@ from kvnode.core.versions.record import Encoded
 
 _PeerChange = PeerUp | PeerDown | PeerSuspect | PeerResponsive
 _ClusterEvent = (
-    _PeerChange | PeerClock | PeerBallots | PeerStatus | TopologyChanged | ConflictsRestored
+    _PeerChange
+    | PeerClock
+    | PeerRoundTrip
+    | PeerBallots
+    | PeerStatus
+    | TopologyChanged
+    | ConflictsRestored
 )
 _Arguments = TypeVarTuple("_Arguments")
 _Request = TypeVar("_Request", ReplicaWrite, ReplicaRead)
@@ -508,6 +515,8 @@ class Node:
                 self._on_peer(event)
             case PeerClock():
                 self._skews.on_clock(event)
+            case PeerRoundTrip(node, microseconds):
+                self.replica.round_trips_us[node] = microseconds
             case PeerBallots(sender, ballots):
                 self.proposer.on_ballots(sender, ballots, self.replica.batch, self._out)
             case PeerStatus(sender, status):

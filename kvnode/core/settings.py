@@ -6,10 +6,15 @@ Limits that cannot be changed are in kvnode.core.constants.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from kvnode.core.constants import CLIENT_TIMEOUT_MS_MAX, FRAME_OPERATIONS_MAX, MIN_FREE_BYTES
+
+_REMOTE_FRAME_BYTES = 256 << 10
+"""The largest frame between regions. A peer responds only to whole frames, so it would seem
+unresponsive while a larger one crosses a slow link.
+"""
 
 
 def _limit(default: float, *, unit: str, low: float, high: float, doc: str) -> Any:
@@ -305,6 +310,21 @@ class Limits:
         "routes around itself when its storage stalls for this long. A lower value hides "
         "pauses better, but sends more requests twice.",
     )
+    remote_silence_ms: int = _limit(
+        5_000,
+        unit="ms",
+        low=50,
+        high=60_000,
+        doc="Replaces `silence_ms` for a peer in another region, unless it is lower.",
+    )
+    remote_failover_ms: int = _limit(
+        1_000,
+        unit="ms",
+        low=10,
+        high=60_000,
+        doc="Replaces `failover_ms` for a peer in another region, unless it is lower. Keep it "
+        "above twice the round trip between the regions.",
+    )
     reconnect_ms: int = _limit(
         200,
         unit="ms",
@@ -396,6 +416,22 @@ class Limits:
         high=65_536,
         doc="Number of keys that a node repairs at once in the anti-entropy sessions that it "
         "starts.",
+    )
+    remote_exchange_keys_per_s: int = _limit(
+        2_000,
+        unit="keys/s",
+        low=1,
+        high=1_000_000,
+        doc="Like `exchange_keys_per_s`, but a separate budget for peers in other regions. It "
+        "limits how fast a region catches up after it was cut off.",
+    )
+    remote_exchange_window: int = _limit(
+        1_024,
+        unit="keys",
+        low=1,
+        high=65_536,
+        doc="Like `exchange_window`, but a separate budget for peers in other regions. A node "
+        "repairs fewer keys at once if their values are large or the link is congested.",
     )
     transfer_bytes_per_s: int = _limit(
         32 << 20,
@@ -520,6 +556,17 @@ class Limits:
     def reserve_bytes(self) -> int:
         """The space that puts and rebalancing must leave free in a node's store."""
         return min(self.min_free_bytes, self.memory_store_bytes // 4 or self.min_free_bytes)
+
+    def between_regions(self) -> Limits:
+        """Return the limits that apply to a peer in another region."""
+        return replace(
+            self,
+            silence_ms=max(self.silence_ms, self.remote_silence_ms),
+            failover_ms=max(self.failover_ms, self.remote_failover_ms),
+            frame_bytes=min(self.frame_bytes, _REMOTE_FRAME_BYTES),
+            exchange_keys_per_s=self.remote_exchange_keys_per_s,
+            exchange_window=self.remote_exchange_window,
+        )
 
     def overrides(self) -> dict[str, float]:
         """Return the limits that differ from their defaults, by name. A word is given by its

@@ -2745,6 +2745,10 @@ class Status(_message.Message):
     FAILED_JOBS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     KEYSPACES_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
+    REGION_LINKS_FIELD_NUMBER: _builtins.int
+    BLOCKED_TOMBSTONES_FIELD_NUMBER: _builtins.int
+    DISK_DAYS_LEFT_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     cluster: _builtins.str
     epoch: _builtins.int
@@ -2778,6 +2782,12 @@ class Status(_message.Message):
     """The node may hold data that reads do not consult: rebalancing is in progress, or it still has data of partitions
     that it no longer replicates.
     """
+    region: _builtins.str
+    """This field and the following ones are set only with several regions."""
+    blocked_tombstones: _builtins.int
+    """The tombstones on this node while a region is unreachable; otherwise 0."""
+    disk_days_left: _builtins.float
+    """Until puts are refused, at the recent rate. Unset unless the disk is filling."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]: ...
     @_builtins.property
@@ -2791,6 +2801,10 @@ class Status(_message.Message):
     @_builtins.property
     def keyspaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyspaceUsage]:
         """The keyspaces that have a size limit."""
+
+    @_builtins.property
+    def region_links(self) -> _containers.RepeatedCompositeFieldContainer[Global___RegionLink]:
+        """One for each other region."""
 
     def __init__(
         self,
@@ -2819,14 +2833,65 @@ class Status(_message.Message):
         failed_jobs: _abc.Iterable[Global___FailedJob] | None = ...,
         limits: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         keyspaces: _abc.Iterable[Global___KeyspaceUsage] | None = ...,
+        region: _builtins.str = ...,
+        region_links: _abc.Iterable[Global___RegionLink] | None = ...,
+        blocked_tombstones: _builtins.int = ...,
+        disk_days_left: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "disk_days_left", b"disk_days_left"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "address", b"address", "blocked_tombstones", b"blocked_tombstones", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "disk_days_left", b"disk_days_left", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "region", b"region", "region_links", b"region_links", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__disk_days_left: _TypeAlias = _typing.Literal["disk_days_left"]  # noqa: Y015
+    _WhichOneofArgType__disk_days_left: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_days_left) -> _WhichOneofReturnType__disk_days_left | None: ...
+
+Global___Status: _TypeAlias = Status  # noqa: Y015
+
+@_typing.final
+class RegionLink(_message.Message):
+    """One node's view of another region."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REGION_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    IS_LAG_PARTIAL_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    REACHABLE_NODES_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_US_FIELD_NUMBER: _builtins.int
+    SENT_BYTES_FIELD_NUMBER: _builtins.int
+    region: _builtins.str
+    lag_ms: _builtins.int
+    """The node and that region's replicas have exchanged all writes that are older than this. The cluster's lag is the
+    greatest that any node reports.
+    """
+    is_lag_partial: _builtins.bool
+    """A comparison is still missing since the node started or the replicas changed, so the lag may be greater."""
+    nodes: _builtins.int
+    reachable_nodes: _builtins.int
+    round_trip_us: _builtins.int
+    """The longest to a reachable node, or 0."""
+    sent_bytes: _builtins.int
+    """Since the node started."""
+    def __init__(
+        self,
+        *,
+        region: _builtins.str = ...,
+        lag_ms: _builtins.int = ...,
+        is_lag_partial: _builtins.bool = ...,
+        nodes: _builtins.int = ...,
+        reachable_nodes: _builtins.int = ...,
+        round_trip_us: _builtins.int = ...,
+        sent_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_lag_partial", b"is_lag_partial", "lag_ms", b"lag_ms", "nodes", b"nodes", "reachable_nodes", b"reachable_nodes", "region", b"region", "round_trip_us", b"round_trip_us", "sent_bytes", b"sent_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Status: _TypeAlias = Status  # noqa: Y015
+Global___RegionLink: _TypeAlias = RegionLink  # noqa: Y015
 
 @_typing.final
 class KeyspaceUsage(_message.Message):

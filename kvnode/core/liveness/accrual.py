@@ -10,6 +10,7 @@ See Hayashibara et al., "The phi accrual failure detector" (2004).
 from __future__ import annotations
 
 from collections import deque
+from itertools import islice
 
 WINDOW = 256
 """The number of round-trip samples kept. They span 50 s at the normal heartbeat rate, or 13 s at
@@ -47,6 +48,10 @@ class RoundTripWindow:
             oldest = self._window.popleft()
             self._sum -= oldest
             self._sum_of_squares -= oldest * oldest
+
+    def shortest_us(self) -> int:
+        """Return the shortest of the latest round trips, which has the least queueing, or 0."""
+        return min(islice(reversed(self._window), 2 * _FEWEST), default=0)
 
     def longest_us(self) -> int:
         """Return a round-trip time that this link practically never exceeds, or 0 if it is unknown.

@@ -15,7 +15,8 @@ The timeouts adapt to the last 256 round trips (phi accrual). A clean link uses 
 four or eight times as often while a response would decide something. Time during which this node
 itself was stalled does not count against its peers, as in Lifeguard. If several peers have
 outstanding requests and none responds for `failover_ms`, this node is the one that is cut off, and
-no link gets extra time.
+no link gets extra time. A peer in another region has `remote_failover_ms` and `remote_silence_ms`
+instead.
 
 There is no gossip, unlike in SWIM. Every node is connected to every other anyway, and what matters
 is whether *this* node gets responses from the peer.
@@ -35,6 +36,7 @@ from typing import NamedTuple
 
 from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
 from kvnode.core.liveness.peer import NOT_RESPONDING, NOT_WAITING, PeerHealth, PeerState
+from kvnode.core.liveness.timeouts import Timeouts
 from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerResponsive, PeerSuspect, PeerUp
 from kvnode.core.settings import Limits
 
@@ -89,16 +91,9 @@ class FailureDetector:
     """
 
     def __init__(self, limits: Limits, now: Instant) -> None:
-        self._silence_us = 1_000 * limits.silence_ms
+        self._limits = limits
         self._failover_us = 1_000 * limits.failover_ms
         self._beat_us = 1_000 * limits.heartbeat_ms
-        self._grace_us = min(self._failover_us, self._silence_us)
-        """A peer that has responded within this many microseconds is never suspected."""
-        self._probe_us = min(self._failover_us // 4, self._beat_us)
-        self._calm_us = min(self._beat_us + self._probe_us, self._grace_us)
-        """If a peer is up, has no outstanding requests and has responded within this many
-        microseconds, a poll only sends it the regular heartbeat and skips all other checks.
-        """
         self._idle_us = max(1_000, self._beat_us // 4)
         self._busy_us = max(1_000, min(self._idle_us, self._failover_us // 8))
         self._peers: dict[NodeNumber, PeerHealth] = {}
@@ -108,9 +103,10 @@ class FailureDetector:
 
     # ---- link events ---------------------------------------------------------------------
 
-    def add(self, node: NodeNumber, now: Instant) -> None:
+    def add(self, node: NodeNumber, now: Instant, *, is_remote: bool = False) -> None:
         """Start tracking a peer. It counts as down until its handshake completes."""
-        self._peers[node] = PeerHealth(self._active_time_us(now))
+        limits = self._limits.between_regions() if is_remote else self._limits
+        self._peers[node] = PeerHealth(self._active_time_us(now), Timeouts(limits))
 
     def drop(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
         """Stop tracking a peer, and return its change to DOWN unless it was already down."""
@@ -180,7 +176,7 @@ class FailureDetector:
             wait_us = at - peer.beats.popleft()[1]
             if counted > 0:
                 counted -= 1
-                peer.round_trips.add(min(wait_us, 2 * self._failover_us))
+                peer.round_trips.add(min(wait_us, 2 * peer.timeouts.failover_us))
         return self._on_response(node, peer, at)
 
     def on_leaving(self, node: NodeNumber, now: Instant) -> list[PeerStateChange]:
@@ -199,6 +195,11 @@ class FailureDetector:
         peer = self._peers.get(node)
         return PeerState.DOWN if peer is None else peer.state
 
+    def round_trip_us(self, node: NodeNumber) -> int:
+        """Return the network's round-trip time to a peer, or 0 if it is unknown."""
+        peer = self._peers.get(node)
+        return 0 if peer is None else peer.round_trips.shortest_us()
+
     def next_poll(self) -> Instant:
         """Return when `poll` must be called next."""
         return Instant(self._due_us)
@@ -209,13 +210,13 @@ class FailureDetector:
         """
         at, found = self._active_time_us(now), PollResult([], [], [])
         # Local variables are faster in the loop.
-        up, calm_us, beat_us = PeerState.UP, self._calm_us, self._beat_us
+        up, beat_us = PeerState.UP, self._beat_us
         is_busy, is_cut_off = False, self._is_cut_off(at)
         for node, peer in self._peers.items():
             if not peer.is_open:
                 continue
             if (
-                at - peer.responded_at < calm_us
+                at - peer.responded_at < peer.timeouts.calm_us
                 and peer.waiting_since == NOT_WAITING
                 and peer.state is up
             ):  # The usual case: the peer is healthy and idle.
@@ -223,10 +224,10 @@ class FailureDetector:
                     peer.beat_at = at
                     found.beats.append(node)
                 continue
-            if at - peer.responded_at >= self._grace_us:
+            if at - peer.responded_at >= peer.timeouts.grace_us:
                 found.changes.extend(self._check_timeouts(node, peer, at, is_cut_off=is_cut_off))
             pace_us = self._pace_us(peer, at)
-            if at - peer.responded_at >= _REDIAL * self._silence_us:
+            if at - peer.responded_at >= _REDIAL * peer.timeouts.silence_us:
                 peer.is_open = False
                 found.redials.append(node)
             elif at - peer.beat_at >= pace_us:
@@ -279,7 +280,8 @@ class FailureDetector:
             if peer.responded_at > since:
                 return False  # The usual case: some peer has responded recently.
             unresponsive += (
-                peer.state is not PeerState.DOWN and NOT_WAITING < peer.waiting_since <= since
+                peer.state is not PeerState.DOWN
+                and NOT_WAITING < peer.waiting_since <= at - peer.timeouts.failover_us
             )
         return unresponsive > 1
 
@@ -289,15 +291,17 @@ class FailureDetector:
         if peer.state is PeerState.DOWN:
             return []
         silent_us = at - peer.responded_at
-        allowed_us = max(self._silence_us, 2 * self._beat_us + peer.round_trips.longest_us())
-        if silent_us >= min(allowed_us, _LONGEST * self._silence_us):
+        allowed_us = max(
+            peer.timeouts.silence_us, 2 * self._beat_us + peer.round_trips.longest_us()
+        )
+        if silent_us >= min(allowed_us, _LONGEST * peer.timeouts.silence_us):
             return self._set(node, peer, PeerState.DOWN, "silent", at)
         if peer.state is PeerState.UP and peer.waiting_since != NOT_WAITING:
             sent_at = min(peer.waiting_since, peer.beats[0][1] if peer.beats else at)
             waited_us = at - max(peer.responded_at, sent_at)
-            doubled_us = min(self._failover_us << peer.alarms, self._silence_us)
+            doubled_us = min(peer.timeouts.failover_us << peer.alarms, peer.timeouts.silence_us)
             usual_us = doubled_us if is_cut_off else max(self._usual_us(peer), doubled_us)
-            if at - peer.waiting_since >= self._probe_us and waited_us >= usual_us:
+            if at - peer.waiting_since >= peer.timeouts.probe_us and waited_us >= usual_us:
                 return self._set(node, peer, PeerState.SILENT, "requests are unanswered", at)
         return []
 
@@ -305,7 +309,8 @@ class FailureDetector:
         """Return how many microseconds can pass between this peer's responses in normal
         operation.
         """
-        learnt_us, least_us = 2 * self._probe_us + peer.round_trips.longest_us(), self._failover_us
+        least_us = peer.timeouts.failover_us
+        learnt_us = 2 * peer.timeouts.probe_us + peer.round_trips.longest_us()
         return max(least_us, min(learnt_us, 2 * least_us))
 
     def _pace_us(self, peer: PeerHealth, at: int) -> int:
@@ -315,13 +320,13 @@ class FailureDetector:
         suspected or has requests to answer.
         """
         silent_us = at - peer.responded_at
-        if silent_us >= 2 * self._silence_us:
+        if silent_us >= 2 * peer.timeouts.silence_us:
             return self._beat_us
         calm_us = self._beat_us if peer.waiting_since == NOT_WAITING else 0
-        if peer.state is PeerState.UP and silent_us < calm_us + self._probe_us:
+        if peer.state is PeerState.UP and silent_us < calm_us + peer.timeouts.probe_us:
             return self._beat_us
         # If the peer was recently suspected by mistake, probe it twice as often.
-        return self._probe_us // 2 if peer.alarms else self._probe_us
+        return peer.timeouts.probe_us // 2 if peer.alarms else peer.timeouts.probe_us
 
     def _on_response(self, node: NodeNumber, peer: PeerHealth, at: int) -> list[PeerStateChange]:
         silent_us, peer.responded_at = at - peer.responded_at, at

@@ -6,6 +6,7 @@ from collections import deque
 from enum import Enum, auto
 
 from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
+from kvnode.core.liveness.timeouts import Timeouts
 
 NOT_WAITING = -1
 NOT_RESPONDING = -1
@@ -45,11 +46,13 @@ class PeerHealth:
         "returns",
         "round_trips",
         "state",
+        "timeouts",
         "waiting_since",
         "was_brief",
     )
 
-    def __init__(self, at: int) -> None:
+    def __init__(self, at: int, timeouts: Timeouts) -> None:
+        self.timeouts = timeouts
         self.state = PeerState.DOWN
         self.is_open = False
         self.is_fresh = False

@@ -118,7 +118,7 @@ class Replica(RecordStore):
 
     __slots__ = (
         "_issuer", "_partition_shift", "clock", "early", "has_repair_space", "has_reserve",
-        "narrow", "number", "peer_levels", "refuses", "topology",
+        "narrow", "number", "peer_levels", "refuses", "round_trips_us", "topology",
     )  # fmt: skip
 
     def __init__(
@@ -148,6 +148,8 @@ class Replica(RecordStore):
         self.number = number
         self.clock = clock
         self.peer_levels = peer_levels or PeerLevels(number)
+        self.round_trips_us: dict[NodeNumber, int] = {}
+        """The latest measured round trip to each peer in another region."""
         self._issuer = DotIssuer(actor)
         self.refuses: Status | None = None
         """The status with which writes are refused because the disk is full, or None."""

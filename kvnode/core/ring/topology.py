@@ -322,6 +322,11 @@ class Topology:
         """Return the member with that id, or None."""
         return self._by_id.get(node)
 
+    def is_remote(self, here: int, there: int) -> bool:
+        """Return whether two nodes are members of different regions."""
+        regions = self.region_of
+        return here in regions and there in regions and regions[here] != regions[there]
+
     def region(self, name: str) -> Region | None:
         """Return the declared region of that name, or None."""
         return next((region for region in self.regions if region.name == name), None)

@@ -32,6 +32,7 @@ from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     ClientWrite,
     PeerMessage,
+    PeerRoundTrip,
     PutResult,
     ReplicaRead,
     ReplicaReadReply,
@@ -231,7 +232,11 @@ class Peer:
         self.identity = identity
         self.codec = codec
         self.pump = pump
-        self.limits = limits
+        self.is_remote = identity.topology.is_remote(identity.number, member.number)
+        """Whether the peer is in another region."""
+        self.limits = limits.between_regions() if self.is_remote else limits
+        self.round_trip_us = 0
+        """The round trip that was last reported to the core. It stays 0 within a region."""
         self.is_dropped = False
         """Whether the peer has been dropped, so that its streams are ending."""
         self.link = Link(self, LINK)
@@ -387,6 +392,15 @@ class Peer:
         self._note_clock(wall_ms)
         if echo:
             self._report(self._detector.on_echo(self.number, echo, self._clock.now_us()))
+            if self.is_remote:
+                self._note_round_trip()
+
+    def _note_round_trip(self) -> None:
+        """Report the round trip to the core if it has changed by more than a tenth."""
+        measured_us = self._detector.round_trip_us(self.number)
+        if measured_us and 10 * abs(measured_us - self.round_trip_us) > self.round_trip_us:
+            self.round_trip_us = measured_us
+            self.pump.submit(PeerRoundTrip(self.number, measured_us))
 
     def _on_latch_responses(self, batch: peer_pb2.LatchBatch) -> None:
         for request_id in batch.granted[:]:

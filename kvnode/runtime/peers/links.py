@@ -103,6 +103,11 @@ class Links:
             known = self.peers.get(number)
             if known is not None and known.address != address:
                 self._drop(number, "its address changed")
+            elif (
+                known and not known.is_remote and topology.is_remote(self._identity.number, number)
+            ):
+                # A joining node learns its own region only when it becomes a member.
+                self._drop(number, "it is in another region")
             if number not in self.peers:
                 self._add(member, address)
             elif why := self._identity.outdated_since_handshake(number):
@@ -186,7 +191,7 @@ class Links:
             detector=self.detector,
             report=self.report,
         )
-        self.detector.add(member.number, self._clock.now_us())
+        self.detector.add(member.number, self._clock.now_us(), is_remote=peer.is_remote)
         self._transport.connect(peer)
 
     def _drop(self, number: NodeNumber, why: str) -> None:

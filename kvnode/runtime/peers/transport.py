@@ -116,7 +116,8 @@ class Dialler:
             link.encode,
             payload,
             lambda: 0 if link.is_bulk else peer.in_flight.count,
-            lambda: peer.in_flight.response_time.ms,
+            # The distance to another region is no sign of load, and must not prolong batching.
+            lambda: peer.in_flight.response_time.ms - peer.round_trip_us / 1_000,
             peer.limits,
         )
         self._last_why = ""
