@@ -38,7 +38,7 @@ from kvnode.core.replica.live_bytes import TOTALS, TOTALS_END
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks, marks_key
 from kvnode.core.replica.record_count import RECORDS
-from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Topology
+from kvnode.core.ring.topology import FIRST_EPOCH, Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.lifecycle.store_completeness import Marker, judge
 from kvnode.runtime.clock import wall_ms as this_wall_ms
@@ -308,7 +308,8 @@ def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
     Nodes that were added to the file are ignored, so that the nodes with the data keep serving.
 
     Raises:
-        ServeError: The file changes anything else that determines partition ownership.
+        ServeError: The file changes anything else that determines partition ownership, or a
+            consistency level that only a staged change may alter.
     """
     if added := [member.id for member in filed.members if known.member(member.id) is None]:
         log.error(
@@ -319,8 +320,8 @@ def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
         )
     kept = [member for member in filed.members if member.id not in added]
     members = tuple(replace(member, number=number) for number, member in enumerate(kept, 1))
-    before = _placement_settings(known.partitions, known.members, known.keyspaces)
-    now = _placement_settings(filed.partitions, members, filed.keyspaces)
+    before = _placement_settings(known, known.members)
+    now = _placement_settings(filed, members)
     for what in now | before:
         if now.get(what) != before.get(what):
             raise ServeError(
@@ -328,16 +329,25 @@ def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
                 f"{before.get(what)}. This determines data placement and cannot be edited "
                 "after bootstrap: restore the old value"
             )
+    for keyspace in filed.keyspaces if known.is_multi_region else ():
+        stored = known.keyspace(keyspace.name)
+        if stored is not None and stored.consistency is not keyspace.consistency:
+            raise ServeError(
+                f"cluster.toml was changed: the consistency of keyspace {keyspace.name} is "
+                f"{keyspace.consistency}, and was {stored.consistency}. Reads could miss earlier "
+                "writes: restore the old value, and use `kvnode keyspace alter --consistency`"
+            )
     return replace(known, name=filed.name, members=members, keyspaces=filed.keyspaces)
 
 
-def _placement_settings(
-    partitions: int, members: Iterable[Member], keyspaces: Iterable[Keyspace]
-) -> dict[str, object]:
+def _placement_settings(topology: Topology, members: Iterable[Member]) -> dict[str, object]:
     """Return the settings that determine partition ownership, keyed by their descriptions."""
-    settings: dict[str, object] = {"the number of partitions": partitions}
+    settings: dict[str, object] = {"the number of partitions": topology.partitions}
+    regions = ", ".join(f"{region.name}={region.replicas}" for region in topology.regions)
+    settings["the list of regions"] = regions or "empty"
     for one in members:
         settings[f"the position of node {one.id} in the list"] = one.number
+        settings[f"the region of node {one.id}"] = one.region
         settings[f"the rack of node {one.id}"] = one.rack
         settings[f"the weight of node {one.id}"] = one.weight
-    return settings | {f"n of keyspace {one.name}": one.n for one in keyspaces}
+    return settings | {f"n of keyspace {one.name}": one.n for one in topology.keyspaces}

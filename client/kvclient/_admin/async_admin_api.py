@@ -37,6 +37,8 @@ class AsyncAdminApi:
         notify_keyspace_events: str | None = None,
         max_bytes: int | str | None = None,
         evict: str | None = None,
+        consistency: str | None = None,
+        home: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Create a keyspace, which can be used as soon as the call returns.
@@ -68,6 +70,11 @@ class AsyncAdminApi:
                 or later.
             evict: What happens at the limit: "none" (the default) refuses writes with StorageFull,
                 and "lru" deletes the least recently used keys.
+            consistency: The replicas that a request waits for if there are several regions, which
+                then determine n, r and w: "global" (the default) is a majority of all replicas,
+                "local" a majority in the client's region, and "each" a majority in every region.
+                "local" requires that `resolve` is "newest" or "siblings".
+            home: The region in which conditional calls are proposed. Defaults to the first region.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -87,6 +94,8 @@ class AsyncAdminApi:
             flags=notify_keyspace_events,
             max_bytes=max_bytes,
             evict=evict,
+            consistency=consistency,
+            home=home,
         )
         await self._make(*changes, timeout=timeout)
 
@@ -106,6 +115,8 @@ class AsyncAdminApi:
         notify_keyspace_events: str | None = None,
         max_bytes: int | str | None = None,
         evict: str | None = None,
+        consistency: str | None = None,
+        home: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Change the settings of a keyspace. Settings that are omitted keep their values.
@@ -125,6 +136,9 @@ class AsyncAdminApi:
             notify_keyspace_events: The flags of Redis's keyspace notifications, or "" for none.
             max_bytes: The size limit per node, in bytes or as text such as "5MB". 0 removes it.
             evict: "none" or "lru"; see `create_keyspace`.
+            consistency: "local", "global" or "each". With several regions, reads use the new level
+                once all replicas have caught up; see `transfers`.
+            home: The region in which conditional calls are proposed, or "" for the first region.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -145,6 +159,8 @@ class AsyncAdminApi:
             flags=notify_keyspace_events,
             max_bytes=max_bytes,
             evict=evict,
+            consistency=consistency,
+            home=home,
         )
         await self._make(*changes, timeout=timeout)
 

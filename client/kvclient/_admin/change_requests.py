@@ -54,6 +54,8 @@ def creation(
     flags: str | None = None,
     max_bytes: int | str | None = None,
     evict: str | None = None,
+    consistency: str | None = None,
+    home: str | None = None,
 ) -> list[pb.Change]:
     """Return the changes that create a keyspace."""
     name = settings.name
@@ -68,7 +70,9 @@ def creation(
     reporting = _feed(name, _whole_seconds("feed", feed) or None, None if flags == "" else flags)
     policy = _word("evict", evict)
     limit = _limit(name, _size(max_bytes) or None, None if policy == "none" else policy)
-    return [pb.Change(create_keyspace=settings), *isolation, *reporting, *limit]
+    level = _word("consistency", consistency)
+    regions = _regions(name, None if level == "global" else level, None if home == "" else home)
+    return [pb.Change(create_keyspace=settings), *isolation, *reporting, *limit, *regions]
 
 
 def alteration(
@@ -79,12 +83,15 @@ def alteration(
     flags: str | None = None,
     max_bytes: int | str | None = None,
     evict: str | None = None,
+    consistency: str | None = None,
+    home: str | None = None,
 ) -> list[pb.Change]:
     """Return the changes that alter a keyspace's settings."""
     changes = [pb.Change(alter_keyspace=settings)] if len(settings.ListFields()) > 1 else []
     changes += _isolation(settings.name, wanted=isolate_commands)
     changes += _feed(settings.name, _whole_seconds("feed", feed), flags)
     changes += _limit(settings.name, _size(max_bytes), _word("evict", evict))
+    changes += _regions(settings.name, _word("consistency", consistency), home)
     if not changes:
         raise InvalidRequest(f"keyspace {settings.name}: specify at least one setting to change")
     return changes
@@ -116,6 +123,14 @@ def _limit(name: str, max_bytes: int | None, evict: str | None) -> list[pb.Chang
     if max_bytes is None and evict is None:
         return []
     return [pb.Change(set_limit=pb.KeyspaceLimit(name=name, max_bytes=max_bytes, evict=evict))]
+
+
+def _regions(name: str, level: str | None, home: str | None) -> list[pb.Change]:
+    if level is None and home is None:
+        return []
+    if home is not None and not isinstance(home, str):
+        raise TypeError(f"home must be a str, got {type(home).__name__}")
+    return [pb.Change(set_regions=pb.KeyspaceRegions(name=name, consistency=level, home=home))]
 
 
 def _size(size: int | str | None) -> int | None:

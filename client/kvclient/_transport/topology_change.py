@@ -57,6 +57,7 @@ _V0_4_SETTINGS = {
     "set_isolation": "isolate_commands",
     "set_feed": "feed or notify_keyspace_events",
     "set_limit": "max_bytes or evict",
+    "set_regions": "consistency or home",
 }
 _OF_KEYSPACES = {"alter_keyspace", "drop_keyspace", *_V0_4_SETTINGS}
 _UNKNOWN_CHANGE = (

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from kvnode.core.antientropy.responder import Holdings
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
+from kvnode.core.ring.counting import are_met, holders_before_drop
 from kvnode.core.ring.topology import Topology
 
 _SEARCH_US = 10_000_000
@@ -137,11 +138,14 @@ class FormerReplica:
         return self._holdings.trees.is_known(partition) and not self.root(partition)
 
     def _is_known(self, partition: Partition, confirmed: dict[NodeNumber, int]) -> bool:
-        """Return whether, in every keyspace, at least w owners have all the local records."""
+        """Return whether, in every keyspace, at least w owners have all the local records,
+        including a majority in this node's region.
+        """
         topology, root = self._holdings.topology(), self.root(partition)
         for keyspace in topology.keyspaces:
             row = topology.current_replicas(partition, keyspace.n)
-            have = sum(confirmed.get(owner) == root for owner in row)
-            if have < min(keyspace.w, len(row)):
+            have = [owner for owner in row if confirmed.get(owner) == root]
+            regional = holders_before_drop(topology, row, self._holdings.number)
+            if len(have) < min(keyspace.w, len(row)) or not are_met(regional, have):
                 return False
         return self._holdings.trees.is_known(partition)

@@ -41,6 +41,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.pacing import rests_until
+from kvnode.core.ring.counting import Quorum, are_met
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record, covers
 from kvnode.core.versions.record import DamagedRecord, decode, verify
@@ -74,6 +75,9 @@ class Placement(Protocol):
 
     def is_moving(self, key: StorageKey) -> bool:
         """Return whether a key's replicas are changing."""
+
+    def regional_holders(self, key: StorageKey, owner: NodeNumber) -> tuple[Quorum, ...]:
+        """Return the further quorums that must have a hint's record if there are regions."""
 
 
 @dataclass(slots=True)
@@ -110,9 +114,9 @@ class _Request:
     recipients: Sequence[NodeNumber]
     record: Record | None = None
     """The record of an expired hint, or None for an ordinary delivery. An expired hint is dropped
-    once w owners are known to have this record.
+    once the `quorums` are known to have this record.
     """
-    w: int = 0
+    quorums: tuple[Quorum, ...] = ()
     covered_by: list[NodeNumber] = field(default_factory=list)
     waits_for: list[NodeNumber] = field(init=False)
 
@@ -273,7 +277,7 @@ class Handoff(Service):
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
         """Handle an owner's reply to the check whether it already has the write in an expired hint.
 
-        The hint is dropped once w owners have the write.
+        The hint is dropped once w owners have the write, including a majority in its region.
         """
         request = self._requests.get(reply.id)
         if request is None or request.record is None or sender not in request.waits_for:
@@ -282,7 +286,7 @@ class Handoff(Service):
         _, key = split_hint_key(request.name)
         if reply.status is Status.DONE and _covers(key, reply, request.record):
             request.covered_by.append(sender)
-        if len(request.covered_by) >= request.w:
+        if are_met(request.quorums, request.covered_by):
             self._hints.give_up(request.name, reply.id)
             self._end(reply.id, request)
         elif not request.waits_for:
@@ -415,10 +419,11 @@ class Handoff(Service):
         others = [
             node for node in self._placement.owners_of(key) if node in self._up and node != owner
         ]
-        if len(others) < hint.w:
+        quorums = (Quorum(tuple(others), hint.w), *self._placement.regional_holders(key, owner))
+        if not are_met(quorums, others):
             return
         record = decode(key, hint.record)
-        number = self._begin(_Request(name, walk, deadline, others, record, hint.w))
+        number = self._begin(_Request(name, walk, deadline, others, record, quorums))
         for node in others:
             out.send(node, ReplicaRead(number, key, deadline, b""))
 

@@ -33,6 +33,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.replica.unsynced import UnsyncedKeys
+from kvnode.core.ring.counting import Quorum, holders_before_drop
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import Record, Version, clashes
 from kvnode.core.versions.hlc import Timestamp
@@ -90,6 +91,18 @@ class Fallback:
         if keyspace is not None and keyspace.other is not None:
             return True
         return topology.transfer(partition_of_key(key, topology.partition_bits)) is not None
+
+    def regional_holders(self, key: StorageKey, owner: NodeNumber) -> tuple[Quorum, ...]:
+        """Return the further quorums that must have a hint's record if there are regions.
+
+        They include the global quorum, because the hint's own w may be that of one region.
+        """
+        topology = self._replica.topology
+        keyspace = topology.stored(keyspace_of(key))
+        if keyspace is None or not topology.is_multi_region:
+            return ()
+        owners = tuple(self.owners_of(key))
+        return (Quorum(owners, keyspace.w), *holders_before_drop(topology, owners, owner))
 
     def names_of(self, key: StorageKey) -> list[bytes]:
         """Return the keys in the hint store under which this node may hold hints for a record's

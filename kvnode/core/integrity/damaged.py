@@ -23,6 +23,7 @@ from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
 from kvnode.core.replica.record_store import UnreadableRecord
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica
+from kvnode.core.ring.counting import sources_to_catch_up
 from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.dvvset import Record
@@ -127,7 +128,12 @@ class Integrity(Service):
             partition_of_key(key, topology.partition_bits), keyspace.n
         )
         others = tuple(node for node in owners if node != self._replica.number)
-        return RecoveryRule(others, keyspace.n - keyspace.w + 1, topology.has_conditional_writes)
+        return RecoveryRule(
+            others,
+            keyspace.n - keyspace.w + 1,
+            topology.has_conditional_writes,
+            sources_to_catch_up(topology, keyspace, owners, self._replica.number),
+        )
 
     def _replace(self, key: StorageKey, state: Record) -> None:
         try:

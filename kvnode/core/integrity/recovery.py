@@ -25,6 +25,7 @@ from kvnode.core.integrity.inquiry import Inquiries, Inquiry
 from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
+from kvnode.core.ring.counting import Quorum, are_met
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode
@@ -46,6 +47,8 @@ class RecoveryRule(NamedTuple):
     """
     needs_all: bool = False
     """Whether every attempt must wait for all other owners."""
+    regional: tuple[Quorum, ...] = ()
+    """The proven owners that must respond for the writes that only one region acknowledged."""
 
 
 Overwrite = Callable[[StorageKey, Record], None]
@@ -59,13 +62,15 @@ class _Job(Inquiry):
     """The owners' responses for one damaged key."""
 
     rule: RecoveryRule
-    proven: int = 0
+    proven: list[NodeNumber] = field(default_factory=list)
     answered: list[NodeNumber] = field(default_factory=list)
     joined: Record = EMPTY
 
     def is_decided(self) -> bool:
         """Return whether the responses are sufficient to replace the record."""
-        is_enough = self.proven >= self.rule.enough
+        is_enough = len(self.proven) >= self.rule.enough and are_met(
+            self.rule.regional, self.proven
+        )
         if len(self.answered) < len(self.rule.others):
             return is_enough and self.attempt > 1 and not self.rule.needs_all
         return is_enough or self.joined != EMPTY
@@ -134,7 +139,8 @@ class RecordRecovery:
         if reply.status not in (Status.DONE, Status.UNPROVEN):
             return
         job.answered.append(sender)
-        job.proven += reply.status is Status.DONE
+        if reply.status is Status.DONE:
+            job.proven.append(sender)
         job.joined = sync(job.joined, theirs)
         if job.is_decided():
             self._inquiries.close(job)

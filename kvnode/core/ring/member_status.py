@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvnode.core.constants import MIN_FREE_BYTES
+from kvnode.core.ring.counting import late_in_a_region
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, JournalEnd, Member
 
@@ -98,7 +99,7 @@ class ClusterView:
         """Return old owners of a moved partition on which a read could still succeed, or ().
 
         These are at least r nodes of the old preference list that have not reported the epoch in
-        which reads switched to the new list.
+        which reads switched to the new list, or a majority in a region whose replicas change.
         """
         transfer = topology.transfer(partition)
         assert transfer is not None
@@ -111,7 +112,8 @@ class ClusterView:
             late = tuple(number for number in transfer.owners[: keyspace.n] if number in behind)
             if len(late) >= keyspace.r:
                 return late
-        return ()
+        kept = topology.owner_numbers[partition]
+        return late_in_a_region(topology, transfer.owners, behind, kept=kept)
 
     def is_drained(self, topology: Topology, number: int) -> bool:
         """Return whether a member owns no partitions and has reported, in the current epoch, that

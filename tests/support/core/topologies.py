@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from kvnode.core.rebalance.steps import due
 from kvnode.core.ring.changes import Change, changed
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
-from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
+from kvnode.core.ring.topology import Keyspace, Member, NodeId, Region, Topology
 
 FREE = 10**12
 
@@ -72,3 +73,23 @@ def copies(topology: Topology) -> Sequence[int]:
     return [
         sum(member.number in row for row in topology.owner_numbers) for member in topology.members
     ]
+
+
+def born_in_regions(*keyspaces: Keyspace, spare: int = 0, **replicas: int) -> Topology:
+    """Return a cluster with these regions, each with `spare` more nodes than replicas."""
+    names = [name for name, count in replicas.items() for _ in range(count + spare)]
+    n = sum(replicas.values())
+    return Topology.initial(
+        cluster_id=b"c" * 16,
+        name="test",
+        partitions=16,
+        members=[
+            Member(id=NodeId(f"n{at}"), number=at, address=f"a:{at}", region=name)
+            for at, name in enumerate(names, 1)
+        ],
+        keyspaces=[
+            replace(each, n=n, r=n // 2 + 1, w=n // 2 + 1)
+            for each in keyspaces or [Keyspace(name="default")]
+        ],
+        regions=[Region(name, count) for name, count in replicas.items()],
+    )

@@ -11,7 +11,7 @@ import pytest
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.hash_trees import trees_of
-from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace
+from kvnode.core.ring.topology import FIRST_EPOCH, Consistency, Keyspace
 from kvnode.lifecycle.cluster_key import create, load
 from kvnode.lifecycle.opening import OpenedStore, open_node
 from kvnode.lifecycle.startup import _known_topology
@@ -25,6 +25,7 @@ from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import REBUILDS_MAX, old_store, rebuild
 from kvnode.storage.rocks import Tuning
 from kvproto import peer_pb2
+from tests.support.core.topologies import born_in_regions
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.stores import flip_bit, newest
 from tests.unit.core.builders import topology
@@ -170,6 +171,18 @@ def test_removed_node_refuses_to_start_with_the_reason(tmp_path: Path) -> None:
     opened.engine.close()
     with pytest.raises(ServeError, match=r"^n1 is no longer a member of \w+: .*epoch\) 2$"):
         open_in(tmp_path)
+
+
+def test_the_file_cannot_change_the_regions_or_a_level_once_there_is_data() -> None:
+    engine, batch = FaultyEngine(), WriteBatch()
+    _known_topology(engine, born_in_regions(eu=3, us=3))
+    batch.put(Family.RECORDS, b"k", b"1")
+    engine.write(batch)
+    with pytest.raises(ServeError, match="regions is eu=4, us=2, and was eu=3, us=3"):
+        _known_topology(engine, born_in_regions(eu=4, us=2))
+    each = Keyspace(name="default", consistency=Consistency.EACH)
+    with pytest.raises(ServeError, match="is each, and was global"):
+        _known_topology(engine, born_in_regions(each, eu=3, us=3))
 
 
 def test_stored_partition_assignment_takes_precedence() -> None:

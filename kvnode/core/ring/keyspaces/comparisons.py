@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvnode.core.keys import Partition
+from kvnode.core.ring.counting import are_met, sources_to_catch_up
 from kvnode.core.ring.topology import Keyspace, Topology, TransferStage
 
 
@@ -32,7 +33,10 @@ def has_compared_enough(
         return True
     current = topology.current_replicas(partition, keyspace.n)
     needed = len(topology.owner_numbers[partition][: keyspace.n]) - keyspace.w + 1
-    if sum(compared.get(node, False) for node in current) >= max(1, needed):
+    proven = [node for node in current if compared.get(node, False)]
+    if len(proven) >= max(1, needed) and are_met(
+        sources_to_catch_up(topology, keyspace, current, number), proven
+    ):
         return True
     # Otherwise require an exchange with all other owners. While the new replicas are still being
     # filled, the current owners suffice, because every acknowledged write is on enough of them.

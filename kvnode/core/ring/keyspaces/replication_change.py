@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 
+from kvnode.core.ring.counting import late_in_a_region
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import terms_after
@@ -107,7 +108,7 @@ def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int
     """Return owners on which a read with the keyspace's old n and r could still succeed, or ().
 
     These are at least r old owners of one partition that have not reported the epoch in which reads
-    switched to the new values.
+    switched to the new values, or a majority of them in one region.
     """
     if keyspace.stage is not TransferStage.HANDING_OVER or keyspace.other is None:
         return ()
@@ -120,6 +121,8 @@ def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int
     for owners in topology.owner_numbers if behind else ():
         if len(found := [number for number in owners[:n] if number in behind]) >= r:
             return tuple(sorted(found))
+        if local := late_in_a_region(topology, owners[:n], behind):
+            return tuple(sorted(local))
     return ()
 
 

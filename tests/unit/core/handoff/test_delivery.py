@@ -31,6 +31,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.ring.counting import Quorum
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, decode, encode
@@ -63,6 +64,7 @@ class Keeper:
         self.owners: Sequence[NodeNumber] = (1, 2, 3)
         self.limits = replace(Limits(), **limits)
         self.dropped = self.moving = False
+        self.regional: tuple[Quorum, ...] = ()
         self.registry = registry()
         self.handoff = Handoff(self.registry, self.hints, self.limits, self, number=ME, alarms=[])
         self.now = NOW
@@ -83,6 +85,9 @@ class Keeper:
 
     def is_moving(self, key: StorageKey) -> bool:
         return self.moving
+
+    def regional_holders(self, key: StorageKey, owner: NodeNumber) -> tuple[Quorum, ...]:
+        return self.regional
 
     def turn(self, act: Act = nothing) -> None:
         """Run one turn: handle the event, then run the timers."""
@@ -684,6 +689,17 @@ def test_replica_that_goes_down_no_longer_counts_as_covering_an_expired_hint() -
     keeper.turn(lambda handoff, out: handoff.on_down(1, tick()))
     keeper.receive_read(3, request, STATE)
     assert keeper.store
+
+
+@pytest.mark.parametrize(("holders", "kept"), [((1, 4, 5), 1), ((1, 3), 0)])
+def test_expired_hint_is_kept_until_a_majority_of_its_region_has_it(holders, kept) -> None:
+    keeper = Keeper(up=(1, 3, 4, 5), age_ms=4 * HOUR_MS)
+    keeper.owners, keeper.regional = (1, 2, 3, 4, 5), (Quorum((1, 2, 3), 2),)
+    keeper.keep()
+    keeper.wait(SECOND_US)
+    for node in holders:
+        keeper.receive_read(node, keeper.reads[0][1].id, STATE)
+    assert len(keeper.store) == kept
 
 
 def test_expired_hint_is_not_dropped_while_its_partition_is_moving() -> None:

@@ -9,6 +9,7 @@ from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US
 from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
+from kvnode.core.ring.counting import Quorum
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, encode
@@ -97,6 +98,19 @@ def test_with_conditional_writes_every_attempt_waits_for_all_replicas() -> None:
     assert rig.put == []
     rig.answer(4, NEW, number=2)
     assert len(rig.put) == 1
+
+
+def test_recovery_waits_for_the_replicas_that_may_hold_a_local_write() -> None:
+    rig = Rig(RecoveryRule((2, 3, 4, 5, 6), enough=3, regional=(Quorum((1, 2, 3), 2),)))
+    rig.damage()
+    rig.time()
+    rig.time(TIMEOUT_US)
+    rig.time(REST_US)
+    for node in 3, 4, 5:
+        rig.answer(node, OLD, number=2)
+    assert rig.put == []
+    rig.answer(2, NEW, number=2)
+    assert rig.put == [(KEY, NEW)]
 
 
 def test_after_one_timeout_enough_proven_replicas_suffice_for_recovery() -> None:

@@ -23,7 +23,7 @@ from kvnode.runtime.settings.config import (
     render,
     render_defaults,
 )
-from kvnode.runtime.settings.keys import CLUSTER, KEYSPACE, LIMITS, NODE
+from kvnode.runtime.settings.keys import CLUSTER, KEYSPACE, LIMITS, NODE, REGION
 from kvnode.runtime.settings.toml import NODE_ID, REQUIRED, Setting
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -154,7 +154,7 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ),
         (
             "[zzz]\n",
-            '10: top level: unknown key "zzz": valid keys are cluster, node, keyspace, limits',
+            '10: top level: unknown key "zzz": valid keys are cluster, region, node, keyspace, limits',
         ),
         (
             "[limits]\ntimeout = 3\n",
@@ -422,7 +422,9 @@ def test_the_documented_defaults_are_the_defaults() -> None:
     assert parse(re.sub(r"^#(?=[a-z])", "", text, flags=re.MULTILINE)) == default_config()
 
 
-@pytest.mark.parametrize("each", [*CLUSTER, *NODE, *KEYSPACE, *LIMITS], ids=lambda each: each.key)
+@pytest.mark.parametrize(
+    "each", [*CLUSTER, *REGION, *NODE, *KEYSPACE, *LIMITS], ids=lambda each: each.key
+)
 def test_every_key_is_documented_with_its_kind_unit_and_default(each: Setting) -> None:
     words = " ".join(line.lstrip("# ") for line in render_defaults().splitlines())
     assert each.doc in words

@@ -59,7 +59,11 @@ def keyspace(topology: Topology, name: str = "default") -> Keyspace:
 def test_raising_n_takes_three_epochs_and_reads_use_the_old_n_until_data_is_copied() -> None:
     filling = alter(born(), n=5)
     one = keyspace(filling)
-    assert (one.numbers, one.other, one.stage) == ((3, 2, 2), (5, 3, 3), TransferStage.FILLING)
+    assert (one.numbers, one.other, one.stage) == (
+        ReplicationSettings(3, 2, 2),
+        ReplicationSettings(5, 3, 3),
+        TransferStage.FILLING,
+    )
     assert {len(row) for row in filling.owner_numbers} == {5}
     assert is_moving(filling)
     newcomers = {each.owner for each in filling.terms}
@@ -67,16 +71,23 @@ def test_raising_n_takes_three_epochs_and_reads_use_the_old_n_until_data_is_copi
     assert due(filling, view(filling, lacks=[4])) is None
     handed = step(filling)
     one = keyspace(handed)
-    assert (one.numbers, one.other, one.stage) == ((5, 3, 3), (3, 2, 2), TransferStage.HANDING_OVER)
+    assert (one.numbers, one.other, one.stage) == (
+        ReplicationSettings(5, 3, 3),
+        ReplicationSettings(3, 2, 2),
+        TransferStage.HANDING_OVER,
+    )
     settled = step(handed)
-    assert (keyspace(settled).numbers, keyspace(settled).other) == ((5, 3, 3), None)
+    assert (keyspace(settled).numbers, keyspace(settled).other) == (
+        ReplicationSettings(5, 3, 3),
+        None,
+    )
     assert not is_moving(settled)
 
 
 def test_lowering_n_shortens_preference_lists_only_once_remaining_replicas_are_complete() -> None:
     before = born()
     filling = alter(before, n=1)
-    assert keyspace(filling).other == (1, 1, 1)
+    assert keyspace(filling).other == ReplicationSettings(1, 1, 1)
     stays, goes = before.owner_numbers[0][0], before.owner_numbers[0][2]
     assert due(filling, view(filling, lacks=[stays])) is None
     handed = step(filling)
@@ -111,13 +122,13 @@ def test_old_settings_are_dropped_once_no_read_can_succeed_with_them() -> None:
     ],
 )
 def test_r_and_w_change_immediately_only_if_mixing_old_and_new_is_safe(
-    before: ReplicationSettings, after: ReplicationSettings, is_staged: bool
+    before: tuple[int, int, int], after: tuple[int, int, int], is_staged: bool
 ) -> None:
     n, r, w = before
     topology = born(5, Keyspace(name="default", n=n, r=r, w=w))
     now = keyspace(alter(topology, r=after[1], w=after[2]))
     assert (now.other is not None) is is_staged
-    assert (now.other or now.numbers) == after
+    assert (now.other or now.numbers) == ReplicationSettings(*after)
 
 
 def test_existing_replicas_are_awaited_only_if_they_may_lack_required_writes() -> None:
@@ -134,7 +145,11 @@ def test_cancelled_replication_change_restores_the_old_settings() -> None:
     before = born()
     back = changed(alter(before, n=5), [SteerTransfers(TransferAction.CANCEL)], b"")
     assert back.owner_numbers == before.owner_numbers
-    assert (keyspace(back).numbers, keyspace(back).other, back.terms) == ((3, 2, 2), None, ())
+    assert (keyspace(back).numbers, keyspace(back).other, back.terms) == (
+        ReplicationSettings(3, 2, 2),
+        None,
+        (),
+    )
     assert not is_moving(back)
     handed = step(alter(before, n=5))
     on = changed(handed, [SteerTransfers(TransferAction.CANCEL)], b"")
@@ -185,13 +200,13 @@ def test_replication_change_does_not_wait_for_a_lost_node() -> None:
 
 
 def test_majority_quorums_scale_with_n_but_unsafe_r_and_w_must_be_given_explicitly() -> None:
-    assert keyspace(alter(born(), n=5)).other == (5, 3, 3)
+    assert keyspace(alter(born(), n=5)).other == ReplicationSettings(5, 3, 3)
     all_written = born(5, Keyspace(name="default", r=1, w=3))
     with pytest.raises(
         InvalidChange, match="reads with r = 1 could miss writes with w = 3; give r and w"
     ):
         alter(all_written, n=4)
-    assert keyspace(alter(all_written, n=4, r=1, w=4)).other == (4, 1, 4)
+    assert keyspace(alter(all_written, n=4, r=1, w=4)).other == ReplicationSettings(4, 1, 4)
 
 
 def test_replica_of_other_keyspaces_is_pending_only_for_the_altered_one() -> None:
