@@ -43,6 +43,7 @@ from kvnode.core.journal_messages import JournalRequest, JournalResponse, Journa
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.scan_messages import ClientLists, ListResult, SliceRequest, SliceResponse
 from kvnode.core.versions.dvvset import Context
@@ -141,6 +142,8 @@ class ClientGet(NamedTuple):
     """
     with_header: bool = False
     """Whether the result gets `Detail.header`. Otherwise a read of a typed key fails."""
+    scope: Scope | None = None
+    """If set, it decides the quorums instead of `r`. Otherwise the read needs r of all replicas."""
 
 
 class ClientDigest(NamedTuple):

@@ -391,6 +391,7 @@ class GetRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     EXPLAIN_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     key: _builtins.bytes
@@ -401,6 +402,8 @@ class GetRequest(_message.Message):
     """The context from an earlier read or write of the key. The result is at least as recent."""
     explain: _builtins.bool
     """Report each replica's answer in `detail.explain`."""
+    consistency: _builtins.str
+    """local | global | each. Empty means the keyspace's level. `local` is in the node's region."""
     @_builtins.property
     def entry(self) -> Global___Entry:
         """A key in a collection. Set it instead of `key`."""
@@ -414,10 +417,11 @@ class GetRequest(_message.Message):
         context: _builtins.bytes = ...,
         explain: _builtins.bool = ...,
         entry: Global___Entry | None = ...,
+        consistency: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "entry", b"entry", "explain", b"explain", "key", b"key", "keyspace", b"keyspace", "r", b"r"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "entry", b"entry", "explain", b"explain", "key", b"key", "keyspace", b"keyspace", "r", b"r"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -476,6 +480,7 @@ class PutRequest(_message.Message):
     WRITE_ID_FIELD_NUMBER: _builtins.int
     TIMESTAMP_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     key: _builtins.bytes
     value: _builtins.bytes
@@ -491,6 +496,8 @@ class PutRequest(_message.Message):
     """
     timestamp: _builtins.int
     """The HLC timestamp of the first attempt. With 0, the node assigns one."""
+    consistency: _builtins.str
+    """As in GetRequest."""
     @_builtins.property
     def entry(self) -> Global___Entry:
         """A key in a collection. Set it instead of `key`."""
@@ -507,10 +514,11 @@ class PutRequest(_message.Message):
         write_id: _builtins.bytes = ...,
         timestamp: _builtins.int = ...,
         entry: Global___Entry | None = ...,
+        consistency: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "entry", b"entry", "key", b"key", "keyspace", b"keyspace", "timestamp", b"timestamp", "ttl_ms", b"ttl_ms", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "entry", b"entry", "key", b"key", "keyspace", b"keyspace", "timestamp", b"timestamp", "ttl_ms", b"ttl_ms", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -529,12 +537,15 @@ class DeleteRequest(_message.Message):
     WRITE_ID_FIELD_NUMBER: _builtins.int
     TIMESTAMP_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     key: _builtins.bytes
     w: _builtins.int
     context: _builtins.bytes
     write_id: _builtins.bytes
     timestamp: _builtins.int
+    consistency: _builtins.str
+    """As in GetRequest."""
     @_builtins.property
     def entry(self) -> Global___Entry: ...
     def __init__(
@@ -547,10 +558,11 @@ class DeleteRequest(_message.Message):
         write_id: _builtins.bytes = ...,
         timestamp: _builtins.int = ...,
         entry: Global___Entry | None = ...,
+        consistency: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "entry", b"entry", "key", b"key", "keyspace", b"keyspace", "timestamp", b"timestamp", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "context", b"context", "entry", b"entry", "key", b"key", "keyspace", b"keyspace", "timestamp", b"timestamp", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -629,6 +641,8 @@ class ListRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     WITH_ENTRIES_FIELD_NUMBER: _builtins.int
     TRACE_STATE_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     collection: _builtins.bytes
@@ -662,6 +676,10 @@ class ListRequest(_message.Message):
     """With LIST_COLLECTIONS: return the entries of the collections as items, each with its `collection`, instead of
     their names. A node of 0.2.0 ignores this and returns names, which have no `collection`.
     """
+    consistency: _builtins.str
+    """As in GetRequest."""
+    region: _builtins.str
+    """As in PipelineRequest."""
     @_builtins.property
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """Lists only: as in PipelineRequest, under the operation id 0."""
@@ -686,10 +704,12 @@ class ListRequest(_message.Message):
         cluster_id: _builtins.bytes = ...,
         with_entries: _builtins.bool = ...,
         trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        consistency: _builtins.str = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "consistency", b"consistency", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "region", b"region", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -799,6 +819,7 @@ class ChangesRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     cursor: _builtins.bytes
@@ -827,6 +848,8 @@ class ChangesRequest(_message.Message):
     """ChangePages only: as in ListRequest."""
     cancel: _builtins.bool
     """ChangePages only: end the request with this `id`, which may then get no response."""
+    region: _builtins.str
+    """The region whose replicas `local` uses. Empty means the node's."""
     def __init__(
         self,
         *,
@@ -843,10 +866,11 @@ class ChangesRequest(_message.Message):
         timeout_ms: _builtins.int = ...,
         cluster_id: _builtins.bytes = ...,
         cancel: _builtins.bool = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "cursor", b"cursor", "epoch", b"epoch", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "shard", b"shard", "shards", b"shards", "snapshot", b"snapshot", "timeout_ms", b"timeout_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "cursor", b"cursor", "epoch", b"epoch", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "region", b"region", "shard", b"shard", "shards", b"shards", "snapshot", b"snapshot", "timeout_ms", b"timeout_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -960,10 +984,13 @@ class RestoreRequest(_message.Message):
     KEYSPACE_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     generation: _builtins.int
     """As in Puts."""
+    region: _builtins.str
+    """The region whose replicas `local` uses. Empty means the node's."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]:
         """Only `key`, `collection` and `value` are used."""
@@ -974,10 +1001,11 @@ class RestoreRequest(_message.Message):
         keyspace: _builtins.str = ...,
         entries: _abc.Iterable[Global___ListEntry] | None = ...,
         generation: _builtins.int = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "generation", b"generation", "keyspace", b"keyspace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "generation", b"generation", "keyspace", b"keyspace", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1017,6 +1045,7 @@ class IncrementRequest(_message.Message):
     W_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     key: _builtins.bytes
     by: _builtins.int
@@ -1024,6 +1053,8 @@ class IncrementRequest(_message.Message):
     w: _builtins.int
     ttl_ms: _builtins.int
     """As in PutRequest. It applies only if the counter is new or has no expiry."""
+    consistency: _builtins.str
+    """As in GetRequest."""
     @_builtins.property
     def entry(self) -> Global___Entry:
         """A key in a collection. Set it instead of `key`."""
@@ -1037,10 +1068,11 @@ class IncrementRequest(_message.Message):
         w: _builtins.int = ...,
         entry: Global___Entry | None = ...,
         ttl_ms: _builtins.int = ...,
+        consistency: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_by", b"_by", "by", b"by", "entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_by", b"_by", "by", b"by", "entry", b"entry", "key", b"key", "keyspace", b"keyspace", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_by", b"_by", "by", b"by", "consistency", b"consistency", "entry", b"entry", "key", b"key", "keyspace", b"keyspace", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__by: _TypeAlias = _typing.Literal["by"]  # noqa: Y015
     _WhichOneofArgType__by: _TypeAlias = _typing.Literal["_by", b"_by"]  # noqa: Y015
@@ -1085,11 +1117,14 @@ class TouchRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     W_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     key: _builtins.bytes
     ttl_ms: _builtins.int
     """The new TTL, from now. 0 and 2^64 - 1 are as in PutRequest."""
     w: _builtins.int
+    consistency: _builtins.str
+    """As in GetRequest."""
     @_builtins.property
     def entry(self) -> Global___Entry:
         """A key in a collection. Set it instead of `key`."""
@@ -1102,10 +1137,11 @@ class TouchRequest(_message.Message):
         ttl_ms: _builtins.int = ...,
         w: _builtins.int = ...,
         entry: Global___Entry | None = ...,
+        consistency: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "key", b"key", "keyspace", b"keyspace", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "entry", b"entry", "key", b"key", "keyspace", b"keyspace", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1306,6 +1342,7 @@ class PipelineRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     TRACE_STATE_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """Always 1."""
     epoch: _builtins.int
@@ -1327,6 +1364,8 @@ class PipelineRequest(_message.Message):
     """In the first frame: the intended cluster, from Topology.cluster_id. A node of another cluster executes nothing and
     ends the stream with PERMISSION_DENIED. Empty means any cluster.
     """
+    region: _builtins.str
+    """The client's region. Without it, operations that name no level run as `global`."""
     @_builtins.property
     def keyspaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The table that the `keyspace` columns index."""
@@ -1359,10 +1398,11 @@ class PipelineRequest(_message.Message):
         cluster_id: _builtins.bytes = ...,
         digests: Global___Digests | None = ...,
         trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "gets", b"gets", "puts", b"puts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk", b"bulk", "cluster_id", b"cluster_id", "digests", b"digests", "epoch", b"epoch", "format", b"format", "gets", b"gets", "identity", b"identity", "keyspaces", b"keyspaces", "pair", b"pair", "puts", b"puts", "sent_ms", b"sent_ms", "trace", b"trace", "trace_state", b"trace_state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk", b"bulk", "cluster_id", b"cluster_id", "digests", b"digests", "epoch", b"epoch", "format", b"format", "gets", b"gets", "identity", b"identity", "keyspaces", b"keyspaces", "pair", b"pair", "puts", b"puts", "region", b"region", "sent_ms", b"sent_ms", "trace", b"trace", "trace_state", b"trace_state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1419,6 +1459,7 @@ class Gets(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FLAGS_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Chosen by the client. Unique among its unanswered operations."""
@@ -1451,6 +1492,10 @@ class Gets(_message.Message):
     def collection(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """With IN_COLLECTION: the key's collection."""
 
+    @_builtins.property
+    def consistency(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """local | global | each. Empty means the keyspace's level."""
+
     def __init__(
         self,
         *,
@@ -1463,10 +1508,11 @@ class Gets(_message.Message):
         timeout_ms: _abc.Iterable[_builtins.int] | None = ...,
         flags: _abc.Iterable[_builtins.int] | None = ...,
         collection: _abc.Iterable[_builtins.bytes] | None = ...,
+        consistency: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "context", b"context", "flags", b"flags", "id", b"id", "key", b"key", "keyspace", b"keyspace", "r", b"r", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "consistency", b"consistency", "context", b"context", "flags", b"flags", "id", b"id", "key", b"key", "keyspace", b"keyspace", "r", b"r", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1489,6 +1535,7 @@ class Puts(_message.Message):
     FLAGS_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1531,6 +1578,10 @@ class Puts(_message.Message):
         dropped and created again, the write fails with UNKNOWN_KEYSPACE. Nodes up to 0.2.0 ignore this column.
         """
 
+    @_builtins.property
+    def consistency(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """local | global | each. Empty means the keyspace's level."""
+
     def __init__(
         self,
         *,
@@ -1547,10 +1598,11 @@ class Puts(_message.Message):
         flags: _abc.Iterable[_builtins.int] | None = ...,
         collection: _abc.Iterable[_builtins.bytes] | None = ...,
         generation: _abc.Iterable[_builtins.int] | None = ...,
+        consistency: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "generation", b"generation", "id", b"id", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "consistency", b"consistency", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "generation", b"generation", "id", b"id", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2033,6 +2085,8 @@ class CommandsRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Returned in the response. The running requests of a stream need different ids."""
     keyspace: _builtins.str
@@ -2045,6 +2099,10 @@ class CommandsRequest(_message.Message):
     """Instead of being a request, this message ends the running request with the same id. That request then fails as
     UNCERTAIN, and the items that it has popped from lists are given back. If it has already ended, its response stands.
     """
+    consistency: _builtins.str
+    """As in GetRequest."""
+    region: _builtins.str
+    """The region whose replicas `local` uses. Empty means the node's."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
         """At most 1,024."""
@@ -2058,10 +2116,12 @@ class CommandsRequest(_message.Message):
         timeout_ms: _builtins.int = ...,
         cluster_id: _builtins.bytes = ...,
         cancel: _builtins.bool = ...,
+        consistency: _builtins.str = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "id", b"id", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "consistency", b"consistency", "id", b"id", "keyspace", b"keyspace", "region", b"region", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

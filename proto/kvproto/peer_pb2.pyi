@@ -899,19 +899,25 @@ class Forwards(_message.Message):
 
     KEYSPACES_FIELD_NUMBER: _builtins.int
     PUTS_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keyspaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def puts(self) -> _kv_pb2.Puts: ...
+    @_builtins.property
+    def region(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For each write, as in PipelineRequest. Empty if no write names a region."""
+
     def __init__(
         self,
         *,
         keyspaces: _abc.Iterable[_builtins.str] | None = ...,
         puts: _kv_pb2.Puts | None = ...,
+        region: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["puts", b"puts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspaces", b"keyspaces", "puts", b"puts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspaces", b"keyspaces", "puts", b"puts", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

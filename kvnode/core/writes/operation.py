@@ -20,6 +20,7 @@ from kvnode.core.codes import WriteKind
 from kvnode.core.features import FeatureLevel
 from kvnode.core.instants import Instant
 from kvnode.core.keys import StorageKey
+from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.record import EncodedChange
@@ -56,6 +57,8 @@ class ClientWrite(NamedTuple):
     """The result of reading the key's replicas before the write, or None if they were not read.
     Only the coordinator sets this field, and never sends it to another node.
     """
+    scope: Scope | None = None
+    """If set, it decides the quorums instead of `w`. Otherwise any w replicas are enough."""
 
 
 class Site(NamedTuple):

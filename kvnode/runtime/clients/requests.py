@@ -1,7 +1,8 @@
 """The requests that `Executor` runs, and their results. They contain no protobuf types.
 
 A request names its key as a user does, and has not been validated. In all of them, an empty
-keyspace name means "default", and a quorum size of 0 means the keyspace's own.
+keyspace name means "default", and a quorum size of 0 means the keyspace's own. An empty
+consistency level means the keyspace's, and an empty region means this node's.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ class Read(NamedTuple):
     explain: bool = False
     with_header: bool = False
     """Whether to return a typed key's header in `detail`, instead of a wrong-type error."""
+    consistency: str = ""
+    region: str = ""
 
 
 class Write(NamedTuple):
@@ -57,6 +60,8 @@ class Write(NamedTuple):
     """If set, the write fails unless this is `Keyspace.generation` + 1."""
     is_restored: bool = False
     """Whether a member may have an old timestamp, as one from a backup or a resumed move has."""
+    consistency: str = ""
+    region: str = ""
 
 
 class WriteResult(NamedTuple):

@@ -138,7 +138,7 @@ class Validator:
                 raise InvalidOperation(str(exc)) from exc
         return _new(ClientGet, (
             op_id, stored_key, keyspace, r or keyspace.r, deadline_us, seen, watermark, explain,
-            direct_epoch, context, False,
+            direct_epoch, context, False, None,
         ))  # fmt: skip
 
     def build_write(
@@ -182,7 +182,7 @@ class Validator:
             operation.expires_ms = 0 if is_lasting else expires_ms  # type: ignore[misc]
         return _new(ClientWrite, (
             op_id, stored_key, keyspace, w or keyspace.w, deadline_us, seen, write_id, timestamp,
-            operation, None,
+            operation, None, None,
         ))  # fmt: skip
 
     def require_timely(self, timestamp: int, now_ms: int) -> None:

@@ -156,10 +156,15 @@ class Cluster:
         """The wall-clock time, on which all nodes agree."""
         return WALL_MS + (self.now - NOW) // 1_000
 
-    def replicas(self, key: StorageKey = KEY) -> tuple[int, ...]:
-        """Return the preference list of a key."""
+    def replicas(self, key: StorageKey = KEY, region: str = "") -> tuple[int, ...]:
+        """Return the preference list of a key, or only its part in one region."""
         partition = partition_of_key(key, self.topology.partition_bits)
-        return self.topology.current_replicas(partition, self._keyspace(key).n)
+        nodes = self.topology.current_replicas(partition, self._keyspace(key).n)
+        return tuple(each for each in nodes if region in ("", self.topology.region_of[each]))
+
+    def nodes_in(self, region: str) -> list[int]:
+        """Return the numbers of a region's nodes."""
+        return [each.number for each in self.topology.members if each.region == region]
 
     # ---- the client ----------------------------------------------------------------------
 
@@ -194,8 +199,14 @@ class Cluster:
         )._replace(**fields)
 
     def send(self, *requests: ClientGet | ClientWrite, to: int | None = None) -> None:
-        """Hand requests to a coordinator, by default the first running replica of the first key."""
-        to = to or next(each for each in self.replicas(requests[0].key) if each in self.running)
+        """Hand requests to a coordinator, by default the first running replica of the first key.
+
+        If the first request has a scope, that is the first replica in its region.
+        """
+        if not to:
+            key, scope = requests[0].key, requests[0].scope
+            replicas = self.replicas(key, scope.region if scope else "")
+            to = next(each for each in replicas if each in self.running)
         gets = [each for each in requests if isinstance(each, ClientGet)]
         writes = [each for each in requests if isinstance(each, ClientWrite)]
         self.turn(to, ClientOps(SESSION, gets, writes))
@@ -268,6 +279,21 @@ class Cluster:
         self.turn(number, *map(PeerDown, lost))
         for peer in lost:
             self.turn(peer, PeerDown(number))
+
+    def crosses_regions(self, sender: int, receiver: int, message: PeerMessage) -> bool:
+        """Select the messages between regions, for `hold` and `drops`."""
+        return self.topology.is_remote(sender, receiver)
+
+    def cut(self, region: str) -> None:
+        """Break all links between a region and the others."""
+        inside = self.nodes_in(region)
+        for number in inside:
+            self.disconnect(number, *(each for each in self.hosts if each not in inside))
+
+    def heal(self) -> None:
+        """Link all running nodes."""
+        for number in self.running:
+            self.connect(number)
 
     # ---- time and disks ------------------------------------------------------------------
 

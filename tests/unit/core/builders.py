@@ -18,6 +18,7 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.replica import AppliedWrite
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
+from kvnode.core.ring.types import Consistency, Region
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
 from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.record import encode, make_version
@@ -107,6 +108,31 @@ def topology(count: int = 3, **changes: Any) -> Topology:
             for number in range(1, count + 1)
         ],
         keyspaces=keyspaces,
+    )
+
+
+def regional_topology(
+    replicas: Mapping[str, int] | None = None, *, spare: int = 0, **settings: Any
+) -> Topology:
+    """Return a topology with these replicas per region, by default three each in eu and us.
+
+    Nodes are numbered region by region, and each region has `spare` more nodes than replicas. The
+    only keyspace is `local` and resolves by `newest`, unless `settings` say otherwise.
+    """
+    replicas = replicas or {"eu": 3, "us": 3}
+    n = sum(replicas.values())
+    places = [name for name, size in replicas.items() for _ in range(size + spare)]
+    settings = {"consistency": Consistency.LOCAL, "resolve": Resolve.NEWEST} | settings
+    return Topology.initial(
+        cluster_id=b"c" * 16,
+        name="test",
+        partitions=16,
+        members=[
+            Member(id=NodeId(f"n{i}"), number=i, address=f"127.0.0.1:{7000 + i}", region=region)
+            for i, region in enumerate(places, 1)
+        ],
+        keyspaces=[Keyspace(name="default", n=n, r=n // 2 + 1, w=n // 2 + 1, **settings)],
+        regions=[Region(*each) for each in replicas.items()],
     )
 
 
