@@ -33,7 +33,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.replica.unsynced import UnsyncedKeys
-from kvnode.core.ring.counting import Quorum, holders_before_drop
+from kvnode.core.ring.counting import holders_before_drop
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import Record, Version, clashes
 from kvnode.core.versions.hlc import Timestamp

@@ -25,7 +25,8 @@ from kvnode.core.integrity.inquiry import Inquiries, Inquiry
 from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
-from kvnode.core.ring.counting import Quorum, are_met
+from kvnode.core.ring.counting import are_met
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode

@@ -9,21 +9,14 @@ add no condition.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple
 
+from kvnode.core.ring.quorums import Quorum, region_quorums
 from kvnode.core.ring.topology import Keyspace, Topology
-
-
-class Quorum(NamedTuple):
-    """Some replicas, and how many of them are needed."""
-
-    nodes: tuple[int, ...]
-    needed: int
 
 
 def are_met(quorums: Iterable[Quorum], nodes: Collection[int]) -> bool:
     """Return whether these nodes complete every quorum."""
-    return all(sum(node in nodes for node in each.nodes) >= each.needed for each in quorums)
+    return all(each.count(nodes) >= each.needed for each in quorums)
 
 
 def sources_to_catch_up(
@@ -42,7 +35,7 @@ def sources_to_catch_up(
         return (Quorum(others, len(others)),)
     return tuple(
         Quorum(quorum.nodes, sizes[region] - quorum.needed + 1)
-        for region, quorum in _local_quorums(topology, replicas).items()
+        for region, quorum in region_quorums(topology, replicas).items()
         if own in (None, region)
     )
 
@@ -53,7 +46,7 @@ def holders_before_drop(
     """Return the replicas that must have a record before a node drops a copy that may have counted
     in a local quorum. If the node's region has no replicas any more, every region takes its place.
     """
-    local = _local_quorums(topology, replicas)
+    local = region_quorums(topology, replicas)
     own = topology.region_of.get(number, "")
     affected = [local[own]] if own in local else local.values()
     return tuple(Quorum(each.nodes, min(each.needed, len(each.nodes))) for each in affected)
@@ -66,18 +59,8 @@ def late_in_a_region(
 
     A region whose replicas are all `kept` in the new list is not affected.
     """
-    for quorum in _local_quorums(topology, old).values():
+    for quorum in region_quorums(topology, old).values():
         late = tuple(node for node in quorum.nodes if node in behind)
         if len(late) >= quorum.needed and any(node not in kept for node in quorum.nodes):
             return late
     return ()
-
-
-def _local_quorums(topology: Topology, replicas: Sequence[int]) -> dict[str, Quorum]:
-    if not topology.is_multi_region:
-        return {}
-    return {
-        region.name: Quorum(nodes, region.replicas // 2 + 1)
-        for region in topology.regions
-        if (nodes := tuple(n for n in replicas if topology.region_of.get(n) == region.name))
-    }

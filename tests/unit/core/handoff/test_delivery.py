@@ -31,7 +31,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.ring.counting import Quorum
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, decode, encode

@@ -9,7 +9,7 @@ from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US
 from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
-from kvnode.core.ring.counting import Quorum
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, encode
