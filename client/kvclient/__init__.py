@@ -37,7 +37,7 @@ from kvclient._base.ttl import ExpiresAt
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.feed_results import Change, ChangePage
 from kvclient._calls.scan_iterators import Listing
-from kvclient._routing.router import KeyspaceSettings, Member, Topology
+from kvclient._routing.router import KeyspaceSettings, Member, Region, Topology
 from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
 from kvclient.errors import (
@@ -129,6 +129,7 @@ __all__ = [
     "PermissionDenied",
     "Plan",
     "Record",
+    "Region",
     "RemoteHash",
     "RemoteHyperLogLog",
     "RemoteList",

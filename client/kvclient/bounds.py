@@ -73,6 +73,8 @@ class Bounds:
         flush_most_ms: The upper limit of the wait that `flush_share` gives.
         silence_ms: A node with outstanding requests is suspected if it sends nothing for this long.
         reset_ms: The connection to a suspected node is reopened after this long without a response.
+        remote_silence_ms: The minimum of `silence_ms` and `probe_ms` for a node in another region.
+        remote_reset_ms: The minimum of `reset_ms` for a node in another region.
         probe_ms: The interval between probes of a suspected node, and the timeout of each probe.
         quiet_ms: An idle connection is probed after this long without incoming data, and is
             reopened if the probe gets no response.
@@ -107,6 +109,11 @@ class Bounds:
             matter less.
         seed_stagger_ms: If a seed has not responded after this long, the next seed is tried in
             parallel.
+        failover_ms: A client with `failover` leaves a region that has had no quorum for this long.
+        failover_check_ms: The pause between its checks of the regions, during failures or while it
+            is away from its own region.
+        failback_ms: It returns once its own region has been healthy for this long.
+        failback_lag_ms: It returns only if its own region is less than this far behind.
         session_keys: The number of keys whose contexts a session remembers individually.
         session_pairs: The maximum number of (partition, actor) pairs in a session's watermark,
             which summarises older keys.
@@ -146,6 +153,8 @@ class Bounds:
     flush_most_ms: float = 25.0
     silence_ms: float = 200.0
     reset_ms: float = 2_000.0
+    remote_silence_ms: float = 1_000.0
+    remote_reset_ms: float = 5_000.0
     probe_ms: float = 250.0
     quiet_ms: float = 60_000.0
     tick_ms: float = 10.0
@@ -165,6 +174,10 @@ class Bounds:
     skew_ms: float = 60_000.0
     time_ms: float = 10_000.0
     seed_stagger_ms: float = 50.0
+    failover_ms: float = 5_000.0
+    failover_check_ms: float = 1_000.0
+    failback_ms: float = 30_000.0
+    failback_lag_ms: float = 60_000.0
     session_keys: int = 10_000
     session_pairs: int = 65_536
     session_partition_pairs: int = 256

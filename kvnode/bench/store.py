@@ -125,12 +125,18 @@ async def connect(where: str, options: Options) -> StoreDriver:
 
     Args:
         where: The seeds, as "host:port" separated by commas.
-        options: Any of `keyspace`, `r`, `w` and `silence_ms`, the time after which the client tries
-            another node.
+        options: Any of `keyspace`, `r`, `w`, `region`, `consistency` and `silence_ms`, the time
+            after which the client tries another node.
     """
     bounds = kvclient.Bounds()
     if "silence_ms" in options:
         bounds = dataclasses.replace(bounds, silence_ms=options["silence_ms"])
-    db = kvclient.AsyncClient(where, timeout=TIMEOUT_S, bounds=bounds)
+    db = kvclient.AsyncClient(
+        where,
+        timeout=TIMEOUT_S,
+        bounds=bounds,
+        region=options.get("region"),
+        consistency=options.get("consistency"),
+    )
     await db.__aenter__()
     return KvnodeDriver(db, options)

@@ -55,6 +55,25 @@ def quorum(parser: Parser, letter: str, what: str) -> None:
     )  # fmt: skip
 
 
+def region(parser: Parser) -> None:
+    """Add --region."""
+    parser.add_argument(
+        "--region", metavar="NAME",
+        help="send requests to this region (default: that of the first node or seed)",
+    )  # fmt: skip
+
+
+def consistency(parser: Parser, *, default: str | None = None) -> None:
+    """Add --consistency and --region."""
+    shown = default or "the keyspace's level"
+    parser.add_argument(
+        "--consistency", choices=("local", "global", "each"), default=default,
+        help="with several regions, wait for a majority in one region, of all replicas, or in each "
+            f"region (default: {shown})",
+    )  # fmt: skip
+    region(parser)
+
+
 def timeout(parser: Parser, default: float) -> None:
     """Add --timeout."""
     parser.add_argument(

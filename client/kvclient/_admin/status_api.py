@@ -30,6 +30,14 @@ class StatusApi:
         """
         return self._connection.topology
 
+    @property
+    def region(self) -> str:
+        """The region that the client uses now, which is not its own after a failover.
+
+        Reading it before the client has connected raises RuntimeError.
+        """
+        return self._connection.region
+
     def status(self, *, timeout: float = STATUS_TIMEOUT_S) -> dict[str, Status | None]:
         """Request the status of every node.
 

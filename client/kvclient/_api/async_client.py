@@ -53,6 +53,12 @@ class AsyncClient(
         user: The user to authenticate as, with that user's certificate or with `password`. Defaults
             to KVNODE_USER, or else to the administrator.
         password: The user's password. Defaults to KVNODE_PASSWORD.
+        region: The region in which the client runs. Defaults to the region of the seeds, which must
+            then all be in the same one.
+        failover: The regions to use, in order of preference, while the client's own has no quorum.
+            There are none by default, because `local` reads in another region can miss writes.
+        consistency: The level of calls that name none: `local`, `global` or `each`. Defaults to
+            each keyspace's level.
 
     Raises:
         InvalidRequest: An argument is invalid, or the certificates cannot be loaded.
@@ -69,6 +75,9 @@ class AsyncClient(
         tls: TLSOption = None,
         user: str | None = None,
         password: str | None = None,
+        region: str | None = None,
+        failover: Iterable[str] = (),
+        consistency: str | None = None,
     ) -> None:
         own_session = make_session(session, bounds)
         connection = AsyncConnection(
@@ -77,6 +86,7 @@ class AsyncClient(
             session=own_session,
             bounds=bounds,
             tls=make_tls(tls, user, password),
+            regions=validation.region_options(region, failover, consistency),
         )
         super().__init__(connection, keyspace, own_session)
 

@@ -66,6 +66,7 @@ class AsyncCollection(AsyncClaims):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[bytes, bytes]]:
         """List the keys of a range with their values, in the order of the keys' bytes.
@@ -81,6 +82,7 @@ class AsyncCollection(AsyncClaims):
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -92,7 +94,9 @@ class AsyncCollection(AsyncClaims):
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = self._scan_request(pb.LIST_ITEMS, r, prefix, (start, end), reverse=reverse)
+        request = self._scan_request(
+            pb.LIST_ITEMS, r, prefix, (start, end), consistency=consistency, reverse=reverse
+        )
         return self._items_of(request, validation.row_limit(limit), cursor, timeout)
 
     def items(self, prefix: Key = b"") -> AsyncListing[tuple[bytes, bytes]]:
@@ -124,6 +128,7 @@ class AsyncCollection(AsyncClaims):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[bytes]:
         """List the keys of a range without their values, in the order of their bytes.
@@ -136,6 +141,7 @@ class AsyncCollection(AsyncClaims):
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -145,7 +151,9 @@ class AsyncCollection(AsyncClaims):
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = self._scan_request(pb.LIST_KEYS, r, prefix, (start, end), reverse=reverse)
+        request = self._scan_request(
+            pb.LIST_KEYS, r, prefix, (start, end), consistency=consistency, reverse=reverse
+        )
         return self._keys_of(request, validation.row_limit(limit), cursor, timeout)
 
     async def count(
@@ -155,6 +163,7 @@ class AsyncCollection(AsyncClaims):
         *,
         prefix: Key = b"",
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
         watch: Watch | None = None,
     ) -> int:
@@ -165,6 +174,7 @@ class AsyncCollection(AsyncClaims):
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Include only the keys that begin with this.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
             watch: Called after each page with the number of keys counted so far.
 
@@ -174,7 +184,9 @@ class AsyncCollection(AsyncClaims):
         Raises:
             KVError: An argument is invalid, or a page could not be read.
         """
-        request = self._scan_request(pb.LIST_COUNT, r, prefix, (start, end))
+        request = self._scan_request(
+            pb.LIST_COUNT, r, prefix, (start, end), consistency=consistency
+        )
         return await self._count_of(request, timeout, watch)
 
     async def delete_range(
@@ -184,6 +196,7 @@ class AsyncCollection(AsyncClaims):
         *,
         prefix: Key = b"",
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> int:
         """Delete the keys of a range, by scanning it and deleting them in batches of 1,000.
@@ -196,6 +209,7 @@ class AsyncCollection(AsyncClaims):
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Delete only the keys that begin with this.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page and for each batch. Defaults to the client's timeout.
 
         Returns:
@@ -205,10 +219,13 @@ class AsyncCollection(AsyncClaims):
             PartialFailure: Some deletes failed. `results` covers only the last batch.
             KVError: An argument is invalid, or a page could not be read.
         """
+        validation.consistency_level(consistency, w)
         deleted = 0
-        listing = self.keys(start, end, prefix=prefix, timeout=timeout)
+        listing = self.keys(start, end, prefix=prefix, consistency=consistency, timeout=timeout)
         while keys := await _next_batch(listing):
-            deleted += len(await self.delete_many(keys, w=w, timeout=timeout))
+            deleted += len(
+                await self.delete_many(keys, w=w, consistency=consistency, timeout=timeout)
+            )
         return deleted
 
     async def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
@@ -240,12 +257,14 @@ class AsyncCollection(AsyncClaims):
         prefix: Key,
         bounds: tuple[Key | None, Key | None],
         *,
+        consistency: str | None,
         reverse: bool = False,
     ) -> pb.ListRequest:
         return validation.listing(
             self._name,
             what,
             r,
+            consistency=consistency,
             collection=self._collection,
             prefix=prefix,
             bounds=bounds,
@@ -278,6 +297,7 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[str, T]]:
         """List the keys of a range with their values, in the order of the keys' bytes.
@@ -290,6 +310,7 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -309,6 +330,7 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
             limit=limit,
             cursor=cursor,
             r=r,
+            consistency=consistency,
             timeout=timeout,
         )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
@@ -323,6 +345,7 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[str]:
         """List the keys of a range, in the order of their bytes.
@@ -335,6 +358,7 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -352,6 +376,7 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
             limit=limit,
             cursor=cursor,
             r=r,
+            consistency=consistency,
             timeout=timeout,
         )
         return listing.decoded(decode_key, self._format.decode_siblings)

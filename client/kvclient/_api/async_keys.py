@@ -27,13 +27,19 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
     """Reads and writes the keys of a keyspace or of a collection."""
 
     async def get(
-        self, key: Key, *, r: int | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> bytes | None:
         """Read the value of a key.
 
         Args:
             key: The key, as str or bytes.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -44,7 +50,9 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
             KVError: The read failed.
         """
-        operation = validation.get(self._name, key, r, collection=self._collection)
+        operation = validation.get(
+            self._name, key, r, consistency=consistency, collection=self._collection
+        )
         await self._connection.finish(operation, timeout, self._session)
         return responses.value_of(operation)
 
@@ -54,6 +62,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         *,
         explain: bool = False,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Record | None:
         """Read a key's value together with its causal context and its siblings.
@@ -62,6 +71,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             key: The key, as str or bytes.
             explain: Also report what each replica answered and which rule chose the result.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -72,18 +82,31 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         Raises:
             KVError: The read failed.
         """
-        operation = validation.get(self._name, key, r, explain=explain, collection=self._collection)
+        operation = validation.get(
+            self._name,
+            key,
+            r,
+            consistency=consistency,
+            explain=explain,
+            collection=self._collection,
+        )
         await self._connection.finish(operation, timeout, self._session)
         return responses.record_of(operation)
 
     async def get_pieces(
-        self, key: Key, *, r: int | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> AsyncIterator[bytes] | None:
         """Read a value of any size in pieces, without holding all of it in memory.
 
         Args:
             key: The key, as str or bytes.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each read of pieces. Defaults to the client's timeout.
 
         Returns:
@@ -95,7 +118,9 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             CorruptData: During iteration, if a piece is missing or damaged.
             KVError: A read failed, at the call or during iteration.
         """
-        operation = validation.get(self._name, key, r, collection=self._collection)
+        operation = validation.get(
+            self._name, key, r, consistency=consistency, collection=self._collection
+        )
         await self._connection.finish(operation, timeout, self._session, as_stored=True)
         try:
             steps = large_values.pieces_of(operation, self._connection.topology)
@@ -125,6 +150,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
         """Store a value, and return once w replicas have acknowledged it.
@@ -141,6 +167,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
                 the read returned; concurrent writes remain as siblings. This is not
                 compare-and-set.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -152,7 +179,14 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             KVError: Any other failure. Nothing was written.
         """
         operation = validation.put(
-            self._name, key, value, w, ttl=ttl, context=context, collection=self._collection
+            self._name,
+            key,
+            value,
+            w,
+            consistency=consistency,
+            ttl=ttl,
+            context=context,
+            collection=self._collection,
         )
         if keep_ttl:
             steps = put_keeping_ttl(operation)
@@ -167,6 +201,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         *,
         context: bytes | None = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
         """Delete a key. Deleting an absent key is not an error.
@@ -176,6 +211,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             context: From an earlier `get_record`. Only the versions that the read returned are then
                 deleted; concurrent writes remain.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -187,7 +223,12 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             KVError: Any other failure. Nothing was deleted.
         """
         operation = validation.delete(
-            self._name, key, w, context=context, collection=self._collection
+            self._name,
+            key,
+            w,
+            consistency=consistency,
+            context=context,
+            collection=self._collection,
         )
         await self._connection.finish(operation, timeout, self._session)
         return responses.write_of(operation, self._connection.names)
@@ -244,6 +285,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         *,
         ttl: TTL = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
         """Store many values. Each write succeeds or fails by itself.
@@ -252,6 +294,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
             ttl: The TTL of the items whose own TTL is missing or None; see `put`.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
                 counted from when it is started.
 
@@ -265,20 +308,28 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             InvalidRequest: A key or TTL is invalid, or `w` is out of range. After this error or a
                 TypeError nothing was written, except possibly earlier items of an iterator.
         """
-        puts = validation.puts(self._name, items, w, ttl=ttl, collection=self._collection)
+        puts = validation.puts(
+            self._name, items, w, consistency=consistency, ttl=ttl, collection=self._collection
+        )
         results = BatchResults(lambda put: responses.write_of(put, self._connection.names))
         async for part in self._connection.finish_all(puts, timeout, self._session):
             results.take(part)
         return results.all()
 
     async def delete_many(
-        self, keys: Iterable[Key], *, w: int | None = None, timeout: float | None = None
+        self,
+        keys: Iterable[Key],
+        *,
+        w: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> list[WriteResult]:
         """Delete many keys. Each delete succeeds or fails by itself; an absent key is no error.
 
         Args:
             keys: A synchronous iterable of any length, such as a list or a generator.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
                 counted from when it is started.
 
@@ -291,20 +342,28 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             InvalidRequest: A key is empty or too long, or `w` is out of range. After this error or
                 a TypeError nothing was deleted, except earlier keys of an iterator.
         """
-        deletes = validation.deletes(self._name, keys, w, collection=self._collection)
+        deletes = validation.deletes(
+            self._name, keys, w, consistency=consistency, collection=self._collection
+        )
         results = BatchResults(lambda delete: responses.write_of(delete, self._connection.names))
         async for part in self._connection.finish_all(deletes, timeout, self._session):
             results.take(part)
         return results.all()
 
     async def get_many(
-        self, keys: Iterable[Key], *, r: int | None = None, timeout: float | None = None
+        self,
+        keys: Iterable[Key],
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> list[bytes | None]:
         """Read the values of many keys. Each read succeeds or fails by itself.
 
         Args:
             keys: A synchronous iterable of any length, such as a list or a generator.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
                 counted from when it is started.
 
@@ -316,7 +375,9 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             TypeError: `keys` is a single key, or contains something that is not a key.
             InvalidRequest: A key is empty or too long, or `r` is out of range.
         """
-        gets = validation.gets(self._name, keys, r, collection=self._collection)
+        gets = validation.gets(
+            self._name, keys, r, consistency=consistency, collection=self._collection
+        )
         results = BatchResults(responses.value_of)
         async for part in self._connection.finish_all(gets, timeout, self._session):
             results.take(part)
@@ -328,6 +389,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[Row]:
         """List the keys with their values and expiry times, for example to copy them.
@@ -336,6 +398,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -349,11 +412,16 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         """
 
         async def row(entry: pb.ListEntry) -> Row | None:
-            value = await self._value_of(entry, timeout)
+            value = await self._value_of(entry, request, timeout)
             return None if value is None else Row(entry.key, value, stored_expiry(entry.expires_ms))
 
         request = validation.listing(
-            self._name, pb.LIST_ITEMS, r, prefix=prefix, collection=self._collection
+            self._name,
+            pb.LIST_ITEMS,
+            r,
+            consistency=consistency,
+            prefix=prefix,
+            collection=self._collection,
         )
         position = ScanPosition(request, limit=None, cursor=cursor)
         return AsyncListing(position, lambda page: self._connection.page(page, timeout), row)
@@ -375,17 +443,21 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         """List keys with the values that `get` would return."""
 
         async def item(entry: pb.ListEntry) -> tuple[bytes, bytes] | None:
-            value = await self._value_of(entry, timeout)
+            value = await self._value_of(entry, request, timeout)
             return None if value is None else (entry.key, value)
 
         position = ScanPosition(request, limit=limit, cursor=cursor)
         return AsyncListing(position, lambda page: self._connection.page(page, timeout), item)
 
-    async def _value_of(self, entry: pb.ListEntry, timeout: float | None) -> bytes | None:
+    async def _value_of(
+        self, entry: pb.ListEntry, request: pb.ListRequest, timeout: float | None
+    ) -> bytes | None:
         if is_whole(entry):
             return entry.value
         try:
-            return await self.get(entry.key, timeout=timeout)
+            return await self.get(
+                entry.key, consistency=request.consistency or None, timeout=timeout
+            )
         except MultipleValues as error:
             error.key = entry.key
             raise

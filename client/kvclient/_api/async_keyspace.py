@@ -84,6 +84,7 @@ class AsyncKeyspace(
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[bytes]:
         """List the keys, in no particular order: `async for key in db.keys()`.
@@ -92,6 +93,7 @@ class AsyncKeyspace(
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -101,7 +103,9 @@ class AsyncKeyspace(
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_KEYS, r, consistency=consistency, prefix=prefix
+        )
         return self._keys_of(request, None, cursor, timeout)
 
     def key_types(
@@ -110,6 +114,7 @@ class AsyncKeyspace(
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[bytes, str]]:
         """List the keys as `keys` does, each with its type.
@@ -118,6 +123,7 @@ class AsyncKeyspace(
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -132,7 +138,9 @@ class AsyncKeyspace(
         async def with_type(entry: pb.ListEntry) -> tuple[bytes, str]:
             return entry.key, entry.type or "value"
 
-        request = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_KEYS, r, consistency=consistency, prefix=prefix
+        )
         position = ScanPosition(request, limit=None, cursor=cursor)
         return AsyncListing(position, lambda page: self._connection.page(page, timeout), with_type)
 
@@ -142,6 +150,7 @@ class AsyncKeyspace(
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[bytes]:
         """List the collections that have entries, in no particular order.
@@ -150,6 +159,7 @@ class AsyncKeyspace(
             prefix: Include only the names that begin with this.
             cursor: The `cursor` of an earlier listing of the same collections, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -159,7 +169,9 @@ class AsyncKeyspace(
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_COLLECTIONS, r, consistency=consistency, prefix=prefix
+        )
         return self._keys_of(request, None, cursor, timeout)
 
     def collection_rows(
@@ -168,6 +180,7 @@ class AsyncKeyspace(
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[bytes, Row]]:
         """List the entries of all collections.
@@ -179,6 +192,7 @@ class AsyncKeyspace(
             prefix: Include only the collections whose names begin with this.
             cursor: The `cursor` of an earlier listing of the same collections, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -193,12 +207,14 @@ class AsyncKeyspace(
 
         async def row(entry: pb.ListEntry) -> tuple[bytes, Row] | None:
             name = entry.collection
-            value = await self.collection(name)._value_of(entry, timeout)  # noqa: SLF001
+            value = await self.collection(name)._value_of(entry, request, timeout)  # noqa: SLF001
             if value is None:
                 return None
             return name, Row(entry.key, value, stored_expiry(entry.expires_ms))
 
-        request = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_COLLECTIONS, r, consistency=consistency, prefix=prefix
+        )
         position = EntryPosition(request, cursor=cursor)
         return AsyncListing(position, lambda page: self._connection.page(page, timeout), row)
 
@@ -208,6 +224,7 @@ class AsyncKeyspace(
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[bytes, bytes]]:
         """List the keys with their values, in no particular order.
@@ -216,6 +233,7 @@ class AsyncKeyspace(
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -227,7 +245,9 @@ class AsyncKeyspace(
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_ITEMS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_ITEMS, r, consistency=consistency, prefix=prefix
+        )
         return self._items_of(request, None, cursor, timeout)
 
     async def count(
@@ -235,6 +255,7 @@ class AsyncKeyspace(
         prefix: Key = b"",
         *,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
         watch: Watch | None = None,
     ) -> int:
@@ -243,6 +264,7 @@ class AsyncKeyspace(
         Args:
             prefix: Include only the keys that begin with this.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
             watch: Called after each page with the number of keys counted so far.
 
@@ -252,7 +274,9 @@ class AsyncKeyspace(
         Raises:
             KVError: An argument is invalid, or a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_COUNT, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_COUNT, r, consistency=consistency, prefix=prefix
+        )
         return await self._count_of(request, timeout, watch)
 
 
@@ -301,6 +325,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[str]:
         """List the keys, in no particular order.
@@ -309,6 +334,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             prefix: List only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -318,7 +344,9 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
             KVError: During iteration, if a page could not be read.
         """
-        listing = self.raw.keys(prefix, cursor=cursor, r=r, timeout=timeout)
+        listing = self.raw.keys(
+            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+        )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
     def items(
@@ -327,6 +355,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[str, T]]:
         """List the keys with their values, in no particular order.
@@ -335,6 +364,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             prefix: List only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -346,7 +376,9 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
                 the listing can be continued with the next key.
             KVError: During iteration, if a page could not be read.
         """
-        listing = self.raw.items(prefix, cursor=cursor, r=r, timeout=timeout)
+        listing = self.raw.items(
+            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+        )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
 
     def collections(
@@ -355,6 +387,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[str]:
         """List the collections that have entries, in no particular order.
@@ -363,6 +396,7 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             prefix: List only the names that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -372,7 +406,9 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
             DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
             KVError: During iteration, if a page could not be read.
         """
-        listing = self.raw.collections(prefix, cursor=cursor, r=r, timeout=timeout)
+        listing = self.raw.collections(
+            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+        )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
 

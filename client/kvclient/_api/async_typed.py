@@ -53,6 +53,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         *,
         default: T | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> T | None:
         """Read and decode the value of a key.
@@ -61,6 +62,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             key: The key, as str or bytes.
             default: The result for an absent key. It distinguishes absence from a JSON null.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -72,7 +74,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             KVError: The read failed.
         """
         with self._format.decoding_siblings(key):
-            stored = await self._raw.get(key, r=r, timeout=timeout)
+            stored = await self._raw.get(key, r=r, consistency=consistency, timeout=timeout)
         return self._format.decode_found(key, stored, default)
 
     async def get_or_set(
@@ -123,6 +125,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
         """Encode and store a value.
@@ -136,6 +139,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
                 absent. This is a read followed by a write, and is not atomic.
             context: Replace only the versions that the read with this context returned.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -149,7 +153,14 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         """
         stored = self._format.encode(value)
         return await self._raw.put(
-            key, stored, ttl=ttl, keep_ttl=keep_ttl, context=context, w=w, timeout=timeout
+            key,
+            stored,
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            context=context,
+            w=w,
+            consistency=consistency,
+            timeout=timeout,
         )
 
     async def update(
@@ -326,6 +337,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         *,
         ttl: TTL = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
         """Encode and store many values. Each write succeeds or fails by itself.
@@ -334,6 +346,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
             ttl: The TTL of the items that have none of their own; see `put`.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout.
 
         Returns:
@@ -346,7 +359,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
                 written, except earlier items of an iterator.
         """
         return await self._raw.put_many(
-            self._format.encode_items(items), ttl=ttl, w=w, timeout=timeout
+            self._format.encode_items(items), ttl=ttl, w=w, consistency=consistency, timeout=timeout
         )
 
     async def get_many(
@@ -355,6 +368,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         *,
         default: T | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> list[T | None]:
         """Read and decode the values of many keys.
@@ -363,6 +377,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             keys: An iterable of keys.
             default: The result for each absent key.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout.
 
         Returns:
@@ -374,7 +389,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         """
         keys = key_list(keys)
         try:
-            stored = await self._raw.get_many(keys, r=r, timeout=timeout)
+            stored = await self._raw.get_many(keys, r=r, consistency=consistency, timeout=timeout)
         except PartialFailure as failure:
             raise self._format.decode_failure(failure.results, default) from None
         return self._format.decode_batch(keys, stored, default)

@@ -67,6 +67,7 @@ class Collection(Claims):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[tuple[bytes, bytes]]:
         """List the keys of a range with their values, in the order of the keys' bytes.
@@ -82,6 +83,7 @@ class Collection(Claims):
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -93,7 +95,9 @@ class Collection(Claims):
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = self._scan_request(pb.LIST_ITEMS, r, prefix, (start, end), reverse=reverse)
+        request = self._scan_request(
+            pb.LIST_ITEMS, r, prefix, (start, end), consistency=consistency, reverse=reverse
+        )
         return self._items_of(request, validation.row_limit(limit), cursor, timeout)
 
     def items(self, prefix: Key = b"") -> Listing[tuple[bytes, bytes]]:
@@ -125,6 +129,7 @@ class Collection(Claims):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[bytes]:
         """List the keys of a range without their values, in the order of their bytes.
@@ -137,6 +142,7 @@ class Collection(Claims):
             limit: The maximum number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -146,7 +152,9 @@ class Collection(Claims):
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = self._scan_request(pb.LIST_KEYS, r, prefix, (start, end), reverse=reverse)
+        request = self._scan_request(
+            pb.LIST_KEYS, r, prefix, (start, end), consistency=consistency, reverse=reverse
+        )
         return self._keys_of(request, validation.row_limit(limit), cursor, timeout)
 
     def count(
@@ -156,6 +164,7 @@ class Collection(Claims):
         *,
         prefix: Key = b"",
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
         watch: Watch | None = None,
     ) -> int:
@@ -166,6 +175,7 @@ class Collection(Claims):
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Include only the keys that begin with this.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
             watch: Called after each page with the number of keys counted so far.
 
@@ -175,7 +185,9 @@ class Collection(Claims):
         Raises:
             KVError: An argument is invalid, or a page could not be read.
         """
-        request = self._scan_request(pb.LIST_COUNT, r, prefix, (start, end))
+        request = self._scan_request(
+            pb.LIST_COUNT, r, prefix, (start, end), consistency=consistency
+        )
         return self._count_of(request, timeout, watch)
 
     def delete_range(
@@ -185,6 +197,7 @@ class Collection(Claims):
         *,
         prefix: Key = b"",
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> int:
         """Delete the keys of a range, by scanning it and deleting them in batches of 1,000.
@@ -197,6 +210,7 @@ class Collection(Claims):
             end: The end key, exclusive. None means no bound, and an empty key matches nothing.
             prefix: Delete only the keys that begin with this.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page and for each batch. Defaults to the client's timeout.
 
         Returns:
@@ -206,10 +220,11 @@ class Collection(Claims):
             PartialFailure: Some deletes failed. `results` covers only the last batch.
             KVError: An argument is invalid, or a page could not be read.
         """
+        validation.consistency_level(consistency, w)
         deleted = 0
-        listing = self.keys(start, end, prefix=prefix, timeout=timeout)
+        listing = self.keys(start, end, prefix=prefix, consistency=consistency, timeout=timeout)
         while keys := _next_batch(listing):
-            deleted += len(self.delete_many(keys, w=w, timeout=timeout))
+            deleted += len(self.delete_many(keys, w=w, consistency=consistency, timeout=timeout))
         return deleted
 
     def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
@@ -241,12 +256,14 @@ class Collection(Claims):
         prefix: Key,
         bounds: tuple[Key | None, Key | None],
         *,
+        consistency: str | None,
         reverse: bool = False,
     ) -> pb.ListRequest:
         return validation.listing(
             self._name,
             what,
             r,
+            consistency=consistency,
             collection=self._collection,
             prefix=prefix,
             bounds=bounds,
@@ -279,6 +296,7 @@ class TypedCollection(TypedKeys[T]):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[tuple[str, T]]:
         """List the keys of a range with their values, in the order of the keys' bytes.
@@ -291,6 +309,7 @@ class TypedCollection(TypedKeys[T]):
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -310,6 +329,7 @@ class TypedCollection(TypedKeys[T]):
             limit=limit,
             cursor=cursor,
             r=r,
+            consistency=consistency,
             timeout=timeout,
         )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
@@ -324,6 +344,7 @@ class TypedCollection(TypedKeys[T]):
         limit: int | None = None,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[str]:
         """List the keys of a range, in the order of their bytes.
@@ -336,6 +357,7 @@ class TypedCollection(TypedKeys[T]):
             limit: The greatest number of rows. None means all.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -353,6 +375,7 @@ class TypedCollection(TypedKeys[T]):
             limit=limit,
             cursor=cursor,
             r=r,
+            consistency=consistency,
             timeout=timeout,
         )
         return listing.decoded(decode_key, self._format.decode_siblings)

@@ -74,12 +74,20 @@ class Counters(KeyspaceView[Connection]):
         """
         return self.incr(key, -validation.amount(by), ttl=ttl, timeout=timeout)
 
-    def get_count(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> int:
+    def get_count(
+        self,
+        key: Key,
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Read a counter.
 
         Args:
             key: The key, as str or bytes.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -90,7 +98,9 @@ class Counters(KeyspaceView[Connection]):
             InvalidRequest: The key holds a value that is not an integer.
             KVError: The read failed.
         """
-        operation = validation.get(self._name, key, r, collection=self._collection)
+        operation = validation.get(
+            self._name, key, r, consistency=consistency, collection=self._collection
+        )
         self._connection.finish(operation, timeout, self._session)
         return _count_of(operation)
 

@@ -32,6 +32,7 @@ class Expiry(KeyspaceView[Connection]):
         *,
         ttl: TTL = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Set a key's TTL, counted from now, without changing its value.
@@ -41,6 +42,7 @@ class Expiry(KeyspaceView[Connection]):
             ttl: The new TTL, as for `put`. Defaults to the keyspace's TTL; if the keyspace has
                 none, the value no longer expires.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -51,17 +53,27 @@ class Expiry(KeyspaceView[Connection]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        operation = validation.touch(self._name, key, w, ttl=ttl, collection=self._collection)
+        operation = validation.touch(
+            self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
+        )
         self._connection.finish(operation, timeout, self._session)
         require_answer(operation)
         return operation.shown != _NOTHING_THERE
 
-    def ttl(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> float | None:
+    def ttl(
+        self,
+        key: Key,
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> float | None:
         """Read the remaining TTL of a key of any type.
 
         Args:
             key: The key, as str or bytes.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -73,7 +85,9 @@ class Expiry(KeyspaceView[Connection]):
             KVError: The read failed.
         """
         # Nodes report the expiry time of a value without siblings only to an explained read.
-        operation = validation.get(self._name, key, r, explain=True, collection=self._collection)
+        operation = validation.get(
+            self._name, key, r, consistency=consistency, explain=True, collection=self._collection
+        )
         self._connection.finish(operation, timeout, self._session, as_stored=True)
         if isinstance(operation.error, WrongType):
             pipeline = Pipeline(request_of(self._name, [("PTTL", key)]), repeat_writes=True)

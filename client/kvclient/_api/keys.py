@@ -27,12 +27,20 @@ from kvproto.expiry import stored_expiry
 class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
-    def get(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> bytes | None:
+    def get(
+        self,
+        key: Key,
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> bytes | None:
         """Read the value of a key.
 
         Args:
             key: The key, as str or bytes.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -43,7 +51,9 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
             KVError: The read failed.
         """
-        operation = validation.get(self._name, key, r, collection=self._collection)
+        operation = validation.get(
+            self._name, key, r, consistency=consistency, collection=self._collection
+        )
         self._connection.finish(operation, timeout, self._session)
         return responses.value_of(operation)
 
@@ -53,6 +63,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         *,
         explain: bool = False,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Record | None:
         """Read a key's value together with its causal context and its siblings.
@@ -61,6 +72,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             key: The key, as str or bytes.
             explain: Also report what each replica answered and which rule chose the result.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -71,18 +83,31 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         Raises:
             KVError: The read failed.
         """
-        operation = validation.get(self._name, key, r, explain=explain, collection=self._collection)
+        operation = validation.get(
+            self._name,
+            key,
+            r,
+            consistency=consistency,
+            explain=explain,
+            collection=self._collection,
+        )
         self._connection.finish(operation, timeout, self._session)
         return responses.record_of(operation)
 
     def get_pieces(
-        self, key: Key, *, r: int | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> Iterator[bytes] | None:
         """Read a value of any size in pieces, without holding all of it in memory.
 
         Args:
             key: The key, as str or bytes.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each read of pieces. Defaults to the client's timeout.
 
         Returns:
@@ -94,7 +119,9 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             CorruptData: During iteration, if a piece is missing or damaged.
             KVError: A read failed, at the call or during iteration.
         """
-        operation = validation.get(self._name, key, r, collection=self._collection)
+        operation = validation.get(
+            self._name, key, r, consistency=consistency, collection=self._collection
+        )
         self._connection.finish(operation, timeout, self._session, as_stored=True)
         try:
             steps = large_values.pieces_of(operation, self._connection.topology)
@@ -124,6 +151,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
         """Store a value, and return once w replicas have acknowledged it.
@@ -140,6 +168,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
                 the read returned; concurrent writes remain as siblings. This is not
                 compare-and-set.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -151,7 +180,14 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             KVError: Any other failure. Nothing was written.
         """
         operation = validation.put(
-            self._name, key, value, w, ttl=ttl, context=context, collection=self._collection
+            self._name,
+            key,
+            value,
+            w,
+            consistency=consistency,
+            ttl=ttl,
+            context=context,
+            collection=self._collection,
         )
         if keep_ttl:
             steps = put_keeping_ttl(operation)
@@ -166,6 +202,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         *,
         context: bytes | None = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
         """Delete a key. Deleting an absent key is not an error.
@@ -175,6 +212,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             context: From an earlier `get_record`. Only the versions that the read returned are then
                 deleted; concurrent writes remain.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -186,7 +224,12 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             KVError: Any other failure. Nothing was deleted.
         """
         operation = validation.delete(
-            self._name, key, w, context=context, collection=self._collection
+            self._name,
+            key,
+            w,
+            consistency=consistency,
+            context=context,
+            collection=self._collection,
         )
         self._connection.finish(operation, timeout, self._session)
         return responses.write_of(operation, self._connection.names)
@@ -243,6 +286,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         *,
         ttl: TTL = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
         """Store many values. Each write succeeds or fails by itself.
@@ -251,6 +295,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
             ttl: The TTL of the items whose own TTL is missing or None; see `put`.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
                 counted from when it is started.
 
@@ -264,20 +309,28 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             InvalidRequest: A key or TTL is invalid, or `w` is out of range. After this error or a
                 TypeError nothing was written, except possibly earlier items of an iterator.
         """
-        puts = validation.puts(self._name, items, w, ttl=ttl, collection=self._collection)
+        puts = validation.puts(
+            self._name, items, w, consistency=consistency, ttl=ttl, collection=self._collection
+        )
         results = BatchResults(lambda put: responses.write_of(put, self._connection.names))
         for part in self._connection.finish_all(puts, timeout, self._session):
             results.take(part)
         return results.all()
 
     def delete_many(
-        self, keys: Iterable[Key], *, w: int | None = None, timeout: float | None = None
+        self,
+        keys: Iterable[Key],
+        *,
+        w: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> list[WriteResult]:
         """Delete many keys. Each delete succeeds or fails by itself; an absent key is no error.
 
         Args:
             keys: A synchronous iterable of any length, such as a list or a generator.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
                 counted from when it is started.
 
@@ -290,20 +343,28 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             InvalidRequest: A key is empty or too long, or `w` is out of range. After this error or
                 a TypeError nothing was deleted, except earlier keys of an iterator.
         """
-        deletes = validation.deletes(self._name, keys, w, collection=self._collection)
+        deletes = validation.deletes(
+            self._name, keys, w, consistency=consistency, collection=self._collection
+        )
         results = BatchResults(lambda delete: responses.write_of(delete, self._connection.names))
         for part in self._connection.finish_all(deletes, timeout, self._session):
             results.take(part)
         return results.all()
 
     def get_many(
-        self, keys: Iterable[Key], *, r: int | None = None, timeout: float | None = None
+        self,
+        keys: Iterable[Key],
+        *,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> list[bytes | None]:
         """Read the values of many keys. Each read succeeds or fails by itself.
 
         Args:
             keys: A synchronous iterable of any length, such as a list or a generator.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
                 counted from when it is started.
 
@@ -315,7 +376,9 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             TypeError: `keys` is a single key, or contains something that is not a key.
             InvalidRequest: A key is empty or too long, or `r` is out of range.
         """
-        gets = validation.gets(self._name, keys, r, collection=self._collection)
+        gets = validation.gets(
+            self._name, keys, r, consistency=consistency, collection=self._collection
+        )
         results = BatchResults(responses.value_of)
         for part in self._connection.finish_all(gets, timeout, self._session):
             results.take(part)
@@ -327,6 +390,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[Row]:
         """List the keys with their values and expiry times, for example to copy them.
@@ -335,6 +399,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -348,11 +413,16 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         """
 
         def row(entry: pb.ListEntry) -> Row | None:
-            value = self._value_of(entry, timeout)
+            value = self._value_of(entry, request, timeout)
             return None if value is None else Row(entry.key, value, stored_expiry(entry.expires_ms))
 
         request = validation.listing(
-            self._name, pb.LIST_ITEMS, r, prefix=prefix, collection=self._collection
+            self._name,
+            pb.LIST_ITEMS,
+            r,
+            consistency=consistency,
+            prefix=prefix,
+            collection=self._collection,
         )
         position = ScanPosition(request, limit=None, cursor=cursor)
         return Listing(position, lambda page: self._connection.page(page, timeout), row)
@@ -374,17 +444,19 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         """List keys with the values that `get` would return."""
 
         def item(entry: pb.ListEntry) -> tuple[bytes, bytes] | None:
-            value = self._value_of(entry, timeout)
+            value = self._value_of(entry, request, timeout)
             return None if value is None else (entry.key, value)
 
         position = ScanPosition(request, limit=limit, cursor=cursor)
         return Listing(position, lambda page: self._connection.page(page, timeout), item)
 
-    def _value_of(self, entry: pb.ListEntry, timeout: float | None) -> bytes | None:
+    def _value_of(
+        self, entry: pb.ListEntry, request: pb.ListRequest, timeout: float | None
+    ) -> bytes | None:
         if is_whole(entry):
             return entry.value
         try:
-            return self.get(entry.key, timeout=timeout)
+            return self.get(entry.key, consistency=request.consistency or None, timeout=timeout)
         except MultipleValues as error:
             error.key = entry.key
             raise

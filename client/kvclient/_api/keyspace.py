@@ -83,6 +83,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[bytes]:
         """List the keys, in no particular order: `for key in db.keys()`.
@@ -91,6 +92,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -100,7 +102,9 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_KEYS, r, consistency=consistency, prefix=prefix
+        )
         return self._keys_of(request, None, cursor, timeout)
 
     def key_types(
@@ -109,6 +113,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[tuple[bytes, str]]:
         """List the keys as `keys` does, each with its type.
@@ -117,6 +122,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -131,7 +137,9 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         def with_type(entry: pb.ListEntry) -> tuple[bytes, str]:
             return entry.key, entry.type or "value"
 
-        request = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_KEYS, r, consistency=consistency, prefix=prefix
+        )
         position = ScanPosition(request, limit=None, cursor=cursor)
         return Listing(position, lambda page: self._connection.page(page, timeout), with_type)
 
@@ -141,6 +149,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[bytes]:
         """List the collections that have entries, in no particular order.
@@ -149,6 +158,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             prefix: Include only the names that begin with this.
             cursor: The `cursor` of an earlier listing of the same collections, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -158,7 +168,9 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_COLLECTIONS, r, consistency=consistency, prefix=prefix
+        )
         return self._keys_of(request, None, cursor, timeout)
 
     def collection_rows(
@@ -167,6 +179,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[tuple[bytes, Row]]:
         """List the entries of all collections.
@@ -178,6 +191,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             prefix: Include only the collections whose names begin with this.
             cursor: The `cursor` of an earlier listing of the same collections, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -192,12 +206,14 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
 
         def row(entry: pb.ListEntry) -> tuple[bytes, Row] | None:
             name = entry.collection
-            value = self.collection(name)._value_of(entry, timeout)  # noqa: SLF001
+            value = self.collection(name)._value_of(entry, request, timeout)  # noqa: SLF001
             if value is None:
                 return None
             return name, Row(entry.key, value, stored_expiry(entry.expires_ms))
 
-        request = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_COLLECTIONS, r, consistency=consistency, prefix=prefix
+        )
         position = EntryPosition(request, cursor=cursor)
         return Listing(position, lambda page: self._connection.page(page, timeout), row)
 
@@ -207,6 +223,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[tuple[bytes, bytes]]:
         """List the keys with their values, in no particular order.
@@ -215,6 +232,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             prefix: Include only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
 
         Returns:
@@ -226,7 +244,9 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
             InvalidRequest: An argument or the cursor is invalid.
             KVError: During iteration, if a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_ITEMS, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_ITEMS, r, consistency=consistency, prefix=prefix
+        )
         return self._items_of(request, None, cursor, timeout)
 
     def count(
@@ -234,6 +254,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         prefix: Key = b"",
         *,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
         watch: Watch | None = None,
     ) -> int:
@@ -242,6 +263,7 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         Args:
             prefix: Include only the keys that begin with this.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page. Defaults to the client's timeout.
             watch: Called after each page with the number of keys counted so far.
 
@@ -251,7 +273,9 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         Raises:
             KVError: An argument is invalid, or a page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_COUNT, r, prefix=prefix)
+        request = validation.listing(
+            self._name, pb.LIST_COUNT, r, consistency=consistency, prefix=prefix
+        )
         return self._count_of(request, timeout, watch)
 
 
@@ -300,6 +324,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[str]:
         """List the keys, in no particular order.
@@ -308,6 +333,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             prefix: List only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -317,7 +343,9 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
             KVError: During iteration, if a page could not be read.
         """
-        listing = self.raw.keys(prefix, cursor=cursor, r=r, timeout=timeout)
+        listing = self.raw.keys(
+            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+        )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
     def items(
@@ -326,6 +354,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[tuple[str, T]]:
         """List the keys with their values, in no particular order.
@@ -334,6 +363,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             prefix: List only the keys that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -345,7 +375,9 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
                 the listing can be continued with the next key.
             KVError: During iteration, if a page could not be read.
         """
-        listing = self.raw.items(prefix, cursor=cursor, r=r, timeout=timeout)
+        listing = self.raw.items(
+            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+        )
         return listing.decoded(self._format.decode_item, self._format.decode_siblings)
 
     def collections(
@@ -354,6 +386,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         *,
         cursor: str | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> Listing[str]:
         """List the collections that have entries, in no particular order.
@@ -362,6 +395,7 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             prefix: List only the names that begin with this.
             cursor: The `cursor` of an earlier listing of the same keys, to continue it.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for each page.
 
         Returns:
@@ -371,7 +405,9 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
             DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
             KVError: During iteration, if a page could not be read.
         """
-        listing = self.raw.collections(prefix, cursor=cursor, r=r, timeout=timeout)
+        listing = self.raw.collections(
+            prefix, cursor=cursor, r=r, consistency=consistency, timeout=timeout
+        )
         return listing.decoded(decode_key, self._format.decode_siblings)
 
 

@@ -54,6 +54,7 @@ class TypedKeys(TypedItemAccess[T]):
         *,
         default: T | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> T | None:
         """Read and decode the value of a key.
@@ -62,6 +63,7 @@ class TypedKeys(TypedItemAccess[T]):
             key: The key, as str or bytes.
             default: The result for an absent key. It distinguishes absence from a JSON null.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -73,7 +75,7 @@ class TypedKeys(TypedItemAccess[T]):
             KVError: The read failed.
         """
         with self._format.decoding_siblings(key):
-            stored = self._raw.get(key, r=r, timeout=timeout)
+            stored = self._raw.get(key, r=r, consistency=consistency, timeout=timeout)
         return self._format.decode_found(key, stored, default)
 
     def get_or_set(
@@ -124,6 +126,7 @@ class TypedKeys(TypedItemAccess[T]):
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
         """Encode and store a value.
@@ -137,6 +140,7 @@ class TypedKeys(TypedItemAccess[T]):
                 absent. This is a read followed by a write, and is not atomic.
             context: Replace only the versions that the read with this context returned.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -150,7 +154,14 @@ class TypedKeys(TypedItemAccess[T]):
         """
         stored = self._format.encode(value)
         return self._raw.put(
-            key, stored, ttl=ttl, keep_ttl=keep_ttl, context=context, w=w, timeout=timeout
+            key,
+            stored,
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            context=context,
+            w=w,
+            consistency=consistency,
+            timeout=timeout,
         )
 
     def update(
@@ -327,6 +338,7 @@ class TypedKeys(TypedItemAccess[T]):
         *,
         ttl: TTL = None,
         w: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
         """Encode and store many values. Each write succeeds or fails by itself.
@@ -335,6 +347,7 @@ class TypedKeys(TypedItemAccess[T]):
             items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
             ttl: The TTL of the items that have none of their own; see `put`.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout.
 
         Returns:
@@ -346,7 +359,9 @@ class TypedKeys(TypedItemAccess[T]):
             InvalidRequest: A key or value is invalid. After this error or a TypeError nothing was
                 written, except earlier items of an iterator.
         """
-        return self._raw.put_many(self._format.encode_items(items), ttl=ttl, w=w, timeout=timeout)
+        return self._raw.put_many(
+            self._format.encode_items(items), ttl=ttl, w=w, consistency=consistency, timeout=timeout
+        )
 
     def get_many(
         self,
@@ -354,6 +369,7 @@ class TypedKeys(TypedItemAccess[T]):
         *,
         default: T | None = None,
         r: int | None = None,
+        consistency: str | None = None,
         timeout: float | None = None,
     ) -> list[T | None]:
         """Read and decode the values of many keys.
@@ -362,6 +378,7 @@ class TypedKeys(TypedItemAccess[T]):
             keys: An iterable of keys.
             default: The result for each absent key.
             r: Replicas that must answer. Defaults to the keyspace's r.
+            consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
             timeout: Seconds for the whole batch. By default each key has the client's timeout.
 
         Returns:
@@ -373,7 +390,7 @@ class TypedKeys(TypedItemAccess[T]):
         """
         keys = key_list(keys)
         try:
-            stored = self._raw.get_many(keys, r=r, timeout=timeout)
+            stored = self._raw.get_many(keys, r=r, consistency=consistency, timeout=timeout)
         except PartialFailure as failure:
             raise self._format.decode_failure(failure.results, default) from None
         return self._format.decode_batch(keys, stored, default)

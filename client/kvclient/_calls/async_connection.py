@@ -23,6 +23,7 @@ from kvclient._calls.claim_cursors import ClaimCursors
 from kvclient._calls.cleanups import AsyncCleanups
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
+from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions
 from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
@@ -44,8 +45,10 @@ class AsyncConnection(AsyncConnectionBase):
         session: Session | None,
         bounds: Bounds,
         tls: TLS | None = None,
+        regions: RegionOptions = NO_REGION_OPTIONS,
     ) -> None:
         self._tls = tls
+        self._regions = regions
         self.timeout_s = timeout_s
         self.bounds = bounds
         self._seeds = seeds
@@ -62,6 +65,7 @@ class AsyncConnection(AsyncConnectionBase):
             bounds=self.bounds,
             default_s=self.timeout_s,
             tls=self._tls,
+            regions=self._regions,
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._shared = SharedBatchState()
@@ -91,6 +95,13 @@ class AsyncConnection(AsyncConnectionBase):
         if self.cluster is None:
             raise RuntimeError("this client is not connected yet")
         return self.cluster.topology
+
+    @property
+    def region(self) -> str:
+        """The region in use."""
+        if self.cluster is None:
+            raise RuntimeError("this client is not connected yet")
+        return self.cluster.engine.router.region
 
     @property
     def metrics(self) -> Metrics:

@@ -151,6 +151,8 @@ class Pipeline:
                 failures = [each for each in results if isinstance(each, KVError)]
                 if not failures:
                     return results
+                if isinstance(failures[0], _TRANSIENT):
+                    cluster.monitor.has_failed_call = True
                 after_ms = round(1_000 * (loop.time() - began), 1)
                 self._tried[address] = Reply(address, str(failures[0]), after_ms)
                 should_retry = self._note(results, is_answered=is_answered)
@@ -175,7 +177,8 @@ class Pipeline:
     def _addresses(self, cluster: ClusterConnection) -> list[str]:
         """Return the nodes in the key's order of preference, but those that are failing last."""
         router = cluster.engine.router
-        nodes = router.order(router.partition(self._request.keyspace, self._key))
+        keyspace = self._request.keyspace
+        nodes = router.coordinators(router.partition(keyspace, self._key), keyspace)
         good: list[str] = []
         bad: list[str] = []
         for node in nodes:
@@ -190,6 +193,7 @@ class Pipeline:
     ) -> tuple[list[Any], bool]:
         """Return one node's results, and whether they come from the node itself."""
         request, left_s = self._request, deadline - asyncio.get_running_loop().time()
+        request.consistency = cluster.engine.router.consistency
         request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * left_s), (1 << 32) - 1))
         try:
             response = await cluster.commands.stream_to(address).call(request, deadline)

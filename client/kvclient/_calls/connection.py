@@ -26,6 +26,7 @@ from kvclient._calls.cleanups import Cleanups
 from kvclient._calls.connection_base import LEAST_S, ConnectionBase, Work
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
+from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions
 from kvclient._routing.retry import WAS_CLOSED
 from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
@@ -53,8 +54,10 @@ class Connection(ConnectionBase):
         session: Session | None,
         bounds: Bounds,
         tls: TLS | None = None,
+        regions: RegionOptions = NO_REGION_OPTIONS,
     ) -> None:
         self._tls = tls
+        self._regions = regions
         self.timeout_s = timeout_s
         self.bounds = bounds
         self._seeds = seeds
@@ -124,6 +127,7 @@ class Connection(ConnectionBase):
                     bounds=self.bounds,
                     timeout_s=timeout_s,
                     tls=self._tls,
+                    regions=self._regions,
                 ),
                 timeout_s,
                 may_write=False,
@@ -141,6 +145,11 @@ class Connection(ConnectionBase):
     def topology(self) -> Topology:
         """The current topology."""
         return self.cluster.topology
+
+    @property
+    def region(self) -> str:
+        """The region in use."""
+        return self.cluster.engine.router.region
 
     @property
     def metrics(self) -> Metrics:

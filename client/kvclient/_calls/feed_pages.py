@@ -96,6 +96,7 @@ async def fetch_changes(
             return RuntimeError(CLOSED)
         sent = pb.ChangesRequest(cluster_id=cluster.cluster_id, epoch=cluster.topology.epoch)
         sent.MergeFrom(request)
+        sent.region = cluster.engine.router.region
         sent.wait_ms = max(0, round(1_000 * (left_s - work_s)))
         sent.timeout_ms = time_left_ms(min(left_s, work_s))
         try:
@@ -111,6 +112,7 @@ async def fetch_changes(
             addresses, attempt, total_s, stagger_s=wait_s + _SLOW_S, pauses_s=PAUSES_S
         )
     except Unavailable as error:
+        cluster.monitor.has_failed_call = True
         replies = with_node_ids(cluster, error.replies)
         raise Unavailable(
             f"no node could read the change feed: {format_causes(replies)}", replies=replies

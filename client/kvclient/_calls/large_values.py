@@ -48,18 +48,25 @@ class ReadParameters(NamedTuple):
     r: int
     owners: int
     """The key's replication factor."""
+    consistency: str = ""
 
     @classmethod
     def by(cls, get: Operation, topology: Topology) -> ReadParameters:
         """Return the parameters of a finished get."""
         # The keyspace may have been dropped meanwhile. The next get then reports that error.
         settings = topology.keyspaces.get(get.keyspace)
-        return cls(get.keyspace, get.key, get.quorum, settings.n if settings else 0)
+        return cls(
+            get.keyspace, get.key, get.quorum, settings.n if settings else 0, get.consistency
+        )
 
     def gets(self, keys: Iterable[Name], *, r: int | None = None) -> Gets:
-        """Return gets for other keys in the same keyspace, by default with the same r."""
-        quorum = self.r if r is None else r
-        return [Operation(self.keyspace, key, GET, quorum=quorum) for key in keys]
+        """Return gets for other keys in the same keyspace, by default with the same quorum. An
+        explicit `r` counts the replicas of all regions.
+        """
+        quorum, level = (self.r, self.consistency) if r is None else (r, "global")
+        return [
+            Operation(self.keyspace, key, GET, quorum=quorum, consistency=level) for key in keys
+        ]
 
 
 class _Replaced(Unavailable):

@@ -46,32 +46,42 @@ _WRITES_S = 5.0
 """Seconds without a response after which a restore request is also sent to another node."""
 
 
-def addresses_for(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[str]:
+def addresses_for(
+    cluster: ClusterConnection, keyspace: str, hashed: bytes, consistency: str = ""
+) -> list[str]:
     """Return the addresses to try: connected nodes first, in the key's order of preference."""
     router = cluster.engine.router
-    connections = router.order(router.partition(keyspace, hashed))
+    connections = router.coordinators(router.partition(keyspace, hashed), keyspace, consistency)
     ready = [node.address for node in connections if node.state is ConnectionState.READY]
     every = [node.address for node in connections]
-    return list(dict.fromkeys((*ready, *every, *cluster.seeds)))
+    # A seed may be in any region, and would serve a `local` request from there.
+    seeds = () if len(connections) < len(cluster.engine.connections) else cluster.seeds
+    return list(dict.fromkeys((*ready, *every, *seeds)))
 
 
 async def page_of(
     cluster: ClusterConnection, request: pb.ListRequest, timeout_s: float
 ) -> pb.ListResponse:
     """Return one page of a scan, or raise KVError."""
-    request.cluster_id = cluster.cluster_id
+    router = cluster.engine.router
+    # Pages bring no topology, so the client may not know that a second region has been added.
+    request.cluster_id, request.region = cluster.cluster_id, router.region
+    request.consistency = request.consistency or router.consistency
 
     def attempt(address: str, left_s: float) -> Awaitable[pb.ListResponse | KVError]:
         request.timeout_ms = time_left_ms(left_s)
         return cluster.pages.stream_to(address).fetch(request)
 
     # A keyspace scan picks a random partition for each page, to spread its load over the nodes.
-    addresses = addresses_for(cluster, request.keyspace, request.collection or os.urandom(8))
+    addresses = addresses_for(
+        cluster, request.keyspace, request.collection or os.urandom(8), request.consistency
+    )
     try:
         answer = await first_answer(
             addresses, attempt, timeout_s, stagger_s=_SLOW_S, pauses_s=PAUSES_S
         )
     except Unavailable as error:
+        cluster.monitor.has_failed_call = True
         replies = with_node_ids(cluster, error.replies)
         raise Unavailable(
             f"scan failed on every node: {format_replies(replies)}", replies=replies

@@ -41,7 +41,7 @@ def put_keeping_ttl(put: Operation) -> Steps[None]:
     If the key is absent, `put` is left with the TTL that it has. Values stay in their stored form,
     so that the parts of a large value are not fetched only to be replaced.
     """
-    read = Operation(put.keyspace, put.key, GET, flags=GET_EXPLAIN)
+    read = Operation(put.keyspace, put.key, GET, consistency=put.consistency, flags=GET_EXPLAIN)
     yield read
     responses.require_answer(read)
     if read.value is not None:

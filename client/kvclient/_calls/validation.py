@@ -20,6 +20,7 @@ from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
 from kvclient._routing.kinds import DELETE, GET, INCREMENT, PUT, TOUCH
 from kvclient._routing.operation import GET_EXPLAIN, PUT_EXPLICIT, Operation
+from kvclient._routing.regions import RegionOptions
 from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_BYTES
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
@@ -44,7 +45,12 @@ _LEAST_KEY = b"\0"
 
 
 def gets(
-    keyspace: str, keys: Iterable[Key], r: int | None, *, collection: bytes = b""
+    keyspace: str,
+    keys: Iterable[Key],
+    r: int | None,
+    *,
+    consistency: str | None = None,
+    collection: bytes = b"",
 ) -> Iterator[tuple[Key, Operation]]:
     """Lazily yield the gets of a batch with their keys.
 
@@ -52,8 +58,13 @@ def gets(
     """
     keys = _checked_keys(keys, collection)
     replicas = 0 if r is None else quorum("r", r)
+    level = "" if consistency is None else consistency_level(consistency, r)
     return (
-        (key, Operation(keyspace, _name_of(collection, key), GET, quorum=replicas)) for key in keys
+        (
+            key,
+            Operation(keyspace, _name_of(collection, key), GET, quorum=replicas, consistency=level),
+        )
+        for key in keys
     )
 
 
@@ -70,7 +81,13 @@ def _checked_keys(keys: Iterable[Key], collection: bytes) -> Iterable[Key]:
 
 
 def puts(
-    keyspace: str, items: Items, w: int | None, *, ttl: TTL, collection: bytes = b""
+    keyspace: str,
+    items: Items,
+    w: int | None,
+    *,
+    consistency: str | None = None,
+    ttl: TTL,
+    collection: bytes = b"",
 ) -> Iterator[tuple[Key, Operation]]:
     """Lazily yield the puts of a batch with their keys, validated as in `gets`.
 
@@ -85,6 +102,7 @@ def puts(
             _name_of(collection, key)
             _require_value(value)
     replicas, ttl_ms = 0 if w is None else quorum("w", w), ttl_milliseconds(ttl)
+    level = "" if consistency is None else consistency_level(consistency, w)
     return (
         (
             key,
@@ -94,6 +112,7 @@ def puts(
                 PUT,
                 value=value_bytes(value),
                 quorum=replicas,
+                consistency=level,
                 ttl_ms=lifetime,
             ),
         )
@@ -112,12 +131,21 @@ def _item(item: Iterable[Any], default: Lifetime) -> tuple[Key, Value, Lifetime]
 
 
 def deletes(
-    keyspace: str, keys: Iterable[Key], w: int | None, *, collection: bytes = b""
+    keyspace: str,
+    keys: Iterable[Key],
+    w: int | None,
+    *,
+    consistency: str | None = None,
+    collection: bytes = b"",
 ) -> Iterator[tuple[Key, Operation]]:
     """Yield the deletes of a batch with their keys, checked as in `gets`."""
     keys = _checked_keys(keys, collection)
     quorum("w", w)
-    return ((key, delete(keyspace, key, w, collection=collection)) for key in keys)
+    consistency_level(consistency, w)
+    return (
+        (key, delete(keyspace, key, w, consistency=consistency, collection=collection))
+        for key in keys
+    )
 
 
 def listing(
@@ -125,6 +153,7 @@ def listing(
     what: pb.ListWhat.ValueType,
     r: int | None,
     *,
+    consistency: str | None = None,
     collection: bytes = b"",
     prefix: Key = b"",
     bounds: tuple[Key | None, Key | None] = (None, None),
@@ -144,6 +173,7 @@ def listing(
         reverse=is_reverse,
         what=what,
         r=quorum("r", r),
+        consistency=consistency_level(consistency, r),
         bare=True,
     )
     trace_request(request)
@@ -241,6 +271,36 @@ def quorum(name: str, count: int | None) -> int:
     return count
 
 
+def consistency_level(consistency: str | None, count: int | None = None) -> str:
+    """Validate a consistency level with its call's r or w. Return "" for the default level."""
+    if consistency is None:
+        return ""
+    if not isinstance(consistency, str):
+        raise TypeError(f"consistency must be a str, got {type(consistency).__name__}")
+    if consistency not in ("local", "global", "each"):
+        raise InvalidRequest(f"consistency must be local, global or each, got {consistency!r}")
+    if consistency == "each" and count is not None:
+        raise InvalidRequest(
+            "r and w cannot be combined with consistency 'each', which waits for a majority in "
+            "every region"
+        )
+    return consistency
+
+
+def region_options(
+    region: str | None, failover: Iterable[str], consistency: str | None
+) -> RegionOptions:
+    """Validate and return a client's options for a cluster with several regions."""
+    require_several(failover, "failover must be an iterable of region names")
+    others = tuple(failover)
+    for name in others if region is None else (region, *others):
+        if not isinstance(name, str):
+            raise TypeError(f"a region's name must be a str, got {type(name).__name__}")
+        if not name:
+            raise InvalidRequest("a region's name must not be empty")
+    return RegionOptions(region or "", others, consistency_level(consistency))
+
+
 def timeout_seconds(timeout: float | None, default_s: float) -> float:
     """Validate a timeout and return it in seconds, capped at TIMEOUT_S."""
     if timeout is None:
@@ -297,11 +357,20 @@ def explicit_context(context: bytes | None) -> tuple[bytes, int]:
 
 
 def get(
-    keyspace: str, key: Key, r: int | None, *, explain: bool = False, collection: bytes = b""
+    keyspace: str,
+    key: Key,
+    r: int | None,
+    *,
+    consistency: str | None = None,
+    explain: bool = False,
+    collection: bytes = b"",
 ) -> Operation:
     """Build a get. The connection sets its deadline."""
     replicas, flags = 0 if r is None else quorum("r", r), GET_EXPLAIN if explain else 0
-    return Operation(keyspace, _name_of(collection, key), GET, quorum=replicas, flags=flags)
+    level = "" if consistency is None else consistency_level(consistency, r)
+    return Operation(
+        keyspace, _name_of(collection, key), GET, quorum=replicas, consistency=level, flags=flags
+    )
 
 
 def put(
@@ -310,12 +379,14 @@ def put(
     value: Value,
     w: int | None,
     *,
+    consistency: str | None = None,
     ttl: TTL = None,
     context: bytes | None = None,
     collection: bytes = b"",
 ) -> Operation:
     """Build a put. The connection sets its deadline."""
     replicas = 0 if w is None else quorum("w", w)
+    level = "" if consistency is None else consistency_level(consistency, w)
     ttl_ms = 0 if ttl is None else ttl_milliseconds(ttl)
     given, flags = (b"", 0) if context is None else explicit_context(context)
     return Operation(
@@ -324,6 +395,7 @@ def put(
         PUT,
         value=value_bytes(value),
         quorum=replicas,
+        consistency=level,
         flags=flags,
         context=given,
         ttl_ms=ttl_ms,
@@ -331,12 +403,21 @@ def put(
 
 
 def touch(
-    keyspace: str, key: Key, w: int | None, *, ttl: TTL = None, collection: bytes = b""
+    keyspace: str,
+    key: Key,
+    w: int | None,
+    *,
+    consistency: str | None = None,
+    ttl: TTL = None,
+    collection: bytes = b"",
 ) -> Operation:
     """Build a touch (TTL update) operation. The connection sets its deadline."""
     name = _name_of(collection, key)
     replicas = 0 if w is None else quorum("w", w)
-    return Operation(keyspace, name, TOUCH, quorum=replicas, ttl_ms=ttl_milliseconds(ttl))
+    level = "" if consistency is None else consistency_level(consistency, w)
+    return Operation(
+        keyspace, name, TOUCH, quorum=replicas, consistency=level, ttl_ms=ttl_milliseconds(ttl)
+    )
 
 
 def delete(
@@ -344,13 +425,17 @@ def delete(
     key: Key,
     w: int | None,
     *,
+    consistency: str | None = None,
     context: bytes | None = None,
     collection: bytes = b"",
 ) -> Operation:
     """Build a delete. The connection sets its deadline."""
     given, flags = explicit_context(context)
     name = _name_of(collection, key)
-    return Operation(keyspace, name, DELETE, quorum=quorum("w", w), flags=flags, context=given)
+    level = consistency_level(consistency, w)
+    return Operation(
+        keyspace, name, DELETE, quorum=quorum("w", w), consistency=level, flags=flags, context=given
+    )
 
 
 def increment(

@@ -138,6 +138,8 @@ class Attempts:
         if not answered or answered[0].size > self._bounds.bulk_bytes:
             return  # the latency of a large value is not representative
         first = answered[0]
+        if self._router.is_multi_region and self._router.crosses_regions(first):
+            return  # The wide link's latency would delay the frames and hedges of local operations.
         took_s = now - first.sent_at
         self.hedging.samples.append(took_s)
         if first.connection is not None and len(first.value or b"") <= self._bounds.bulk_bytes:
@@ -202,7 +204,9 @@ class Attempts:
             connection.limit.on_refused(now)
             self._postpone(operation, refusal, now)
         elif refusal.is_quorum_unreachable and not may_stay:
-            self._router.avoid(operation.partition, connection, now)
+            # A node that misses another region is still a good coordinator for local operations.
+            if not self._router.crosses_regions(operation):
+                self._router.avoid(operation.partition, connection, now)
             self._router.prefer_other_side(operation, refusal.reached())
         if operation.connection is not connection:
             operation.others = without(operation.others, connection)
@@ -214,7 +218,7 @@ class Attempts:
             operation.connection = earlier
             operation.others = without(operation.others, earlier)
             return None  # an earlier attempt is still in flight
-        nodes = len(self._router.order(operation.partition))
+        nodes = len(self._router.candidates(operation))
         if (error := error_now(operation, refusal, nodes=nodes, now=now)) is not None:
             return error
         pause_s = self._pause_s(operation, refusal)
@@ -357,6 +361,8 @@ class Attempts:
             return
         if operation.kind.is_conditional:
             return  # Any other node would only pass it on to the same proposer.
+        if self._router.crosses_regions(operation):
+            return  # Any other node would wait for the same link.
         operation.others = (connection,)
         other = self._router.choose(operation, now)
         self._credit_budgets()

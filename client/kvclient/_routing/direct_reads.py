@@ -14,6 +14,7 @@ needs special handling, the group is split into single reads.
 Invariants:
 - This module performs no I/O.
 - A value is returned only if r distinct replicas reported the same digest under the same topology.
+- With several regions, only `local` reads are direct, and they ask only the region in use.
 - In every other case the read behaves like an ordinary coordinated read.
 - A replica that gives no authoritative digest, or responds much later than the first replica, is
   skipped for a while.
@@ -176,6 +177,8 @@ class DirectReads:
         """
         more = (operation.quorum or self._router.r_of.get(operation.keyspace, 1)) - 1
         if more < 1 or operation.flags or not lead.supports_digests:
+            return
+        if self._router.is_multi_region and self._router.crosses_regions(operation):
             return
         backoff = self._backoffs.get(operation.partition)
         if backoff is not None and backoff.until > now:

@@ -404,6 +404,25 @@ class Engine:
 
     # ---- starting operations ----
 
+    def resend_pending(self, now: float) -> None:
+        """Send the pending operations again, because requests now name another region.
+
+        Responses to their earlier attempts come from the wrong quorum, and are ignored. A write
+        keeps its write id. The quorum of a conditional operation does not depend on the region.
+        """
+        for operation in list(self.pending.values()):
+            if operation.kind is INCREMENT or operation.kind.is_conditional:
+                continue
+            for connection in filter(None, (operation.connection, *operation.others)):
+                if operation.id in connection.unanswered:
+                    operation.may_have_applied |= operation.kind.is_write
+                else:
+                    operation.tries -= 1
+            self._assign_new_id(operation)
+            operation.connection = None
+            operation.refused = operation.same_side = ()
+            self._attempts.begin(operation, now)
+
     def _restart_read(self, operation: Operation, now: float) -> None:
         """Restart a read, requiring the versions that its session has seen as of now."""
         self._assign_new_id(operation)

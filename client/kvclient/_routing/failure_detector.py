@@ -61,8 +61,10 @@ class FailureDetector:
         """Record that a node sent a frame, or gave another sign of life."""
         if self._restarted:
             self._restarted.discard(connection)
-        # A gap of at most `_shortest_s` would not stretch the timeout, so it is not recorded.
-        if at - connection.last_activity_at > self._shortest_s and connection.has_outstanding:
+        # A gap of at most `_shortest_s` would not stretch the timeout, so it is not recorded. Nor
+        # is a remote node's gap, which measures the link and not the load.
+        is_long = at - connection.last_activity_at > self._shortest_s
+        if is_long and connection.has_outstanding and not connection.is_remote:
             factor = OVERLOAD_FACTOR if connection.waiting else MAX_TIMEOUT_FACTOR
             gap_s = min(at - connection.last_activity_at, self._shortest_s * factor)
             if gap_s > self._recent_gap_s(at):
@@ -76,7 +78,8 @@ class FailureDetector:
         if connection.has_outstanding_small:
             # Progress on the stream for large values counts only for a limited time: a stopped
             # node's kernel can keep that stream moving while small operations go unanswered.
-            bulk_at = min(bulk_at, connection.main_stream_at + self._silence_s * MAX_TIMEOUT_FACTOR)
+            most_s = connection.bounds.silence_ms / 1000 * MAX_TIMEOUT_FACTOR
+            bulk_at = min(bulk_at, connection.main_stream_at + most_s)
         if (at := max(main_at, bulk_at)) > connection.last_activity_at:
             self.on_activity(connection, at)
 

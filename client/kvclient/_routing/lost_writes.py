@@ -110,6 +110,7 @@ class LostWrites:
         exist.
         """
         read = Operation(operation.keyspace, operation.key, GET, flags=GET_EXPLAIN)
+        read.consistency = "global"  # The write may exist only in another region.
         read.session = Session(bounds=self._bounds)
         read.deadline = operation.deadline
         read.waiter = _VerificationWaiter(operation, partial(self._on_verified, epoch))

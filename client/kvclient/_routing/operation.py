@@ -65,6 +65,7 @@ class Operation:
         kind: What the operation does; see `kvclient._routing.kinds`.
         value: The value to write.
         quorum: r or w; 0 for the keyspace's default.
+        consistency: The consistency level; empty for the client's or the keyspace's default.
         flags: The caller's options: `GET_EXPLAIN`, or `PUT_EXPLICIT` if it supplied `context`.
         context: The versions that the write replaces.
         ttl_ms: The TTL of the write; 0 for the keyspace's default.
@@ -77,6 +78,7 @@ class Operation:
         "by",
         "confidence",
         "connection",
+        "consistency",
         "context",
         "deadline",
         "detail",
@@ -126,6 +128,7 @@ class Operation:
         *,
         value: bytes | None = None,
         quorum: int = 0,
+        consistency: str = "",
         flags: int = 0,
         context: bytes = b"",
         ttl_ms: Lifetime = 0,
@@ -134,7 +137,7 @@ class Operation:
         self.keyspace, self.key = keyspace, key
         self.kind, self.is_put = kind, kind.is_put
         self.value = value
-        self.quorum = quorum
+        self.quorum, self.consistency = quorum, consistency
         self.flags = kind.flag | flags
         self.context = context
         self.ttl_ms = ttl_ms
@@ -208,15 +211,16 @@ class NodeConnection:
     """
 
     __slots__ = (
-        "_bounds",
         "_bulk_ids",
         "_sent",
         "address",
         "answer_ms",
+        "bounds",
         "bulk",
         "dial",
         "digests_from",
         "has_bulk_stream",
+        "is_remote",
         "last_activity_at",
         "limit",
         "listen",
@@ -225,6 +229,8 @@ class NodeConnection:
         "number",
         "outbox",
         "queued_at",
+        "region",
+        "request_region",
         "state",
         "supports_digests",
         "suspected_at",
@@ -291,7 +297,13 @@ class NodeConnection:
         `digests_from`.
         """
         self.digests_from = 0.0
-        self._bounds = bounds
+        self.bounds = bounds
+        """The client's bounds, with longer failure timeouts if the node is remote."""
+        self.region = ""
+        self.is_remote = False
+        """Whether the node is outside the region in which the client runs."""
+        self.request_region = ""
+        """The region that frames to this node name; empty in a cluster with one region."""
 
     def queue(self, operation: Operation, now: float) -> None:
         """Queue an operation for sending."""
@@ -299,7 +311,7 @@ class NodeConnection:
             self.last_activity_at = (
                 now  # The failure timeout starts with the first outstanding request.
             )
-        if operation.size > self._bounds.bulk_bytes and self.has_bulk_stream:
+        if operation.size > self.bounds.bulk_bytes and self.has_bulk_stream:
             self.bulk.append(operation)
             self.wake_bulk()
             return
@@ -312,7 +324,7 @@ class NodeConnection:
 
     def queue_all(self, operations: Sequence[Operation], now: float) -> None:
         """Queue several operations. All but the large ones are sent together."""
-        most = self._bounds.bulk_bytes
+        most = self.bounds.bulk_bytes
         if not self.outbox or max(map(attrgetter("size"), operations)) > most:
             for operation in operations:
                 self.queue(operation, now)
@@ -332,7 +344,7 @@ class NodeConnection:
                 return None
         if ready >= small:
             return 0.0
-        bounds = self._bounds
+        bounds = self.bounds
         share_ms = min(bounds.flush_share * self.answer_ms, bounds.flush_most_ms)
         wait_ms = max(bounds.flush_ms, share_ms)
         return max(0.0, self.queued_at + wait_ms / 1000 - now)
@@ -347,10 +359,10 @@ class NodeConnection:
         """Return the operations of the next frame, and mark them as unanswered."""
         outbox, unanswered = self.outbox, self.unanswered
         frame: list[Operation] = []
-        count, bytes_left = 0, self._bounds.frame_bytes
+        count, bytes_left = 0, self.bounds.frame_bytes
         limit, small = self.limit, self._small_unanswered() if unanswered else 0
         room = limit.size - small
-        for operation in outbox[: self._bounds.frame_operations]:
+        for operation in outbox[: self.bounds.frame_operations]:
             bytes_left -= operation.size
             if room <= 0 or (bytes_left < 0 and count):
                 break
@@ -401,7 +413,7 @@ class NodeConnection:
 
         If `after_s` is None, old frames are discarded and nothing is returned.
         """
-        limit = now - (self._bounds.silence_ms / 1000 if after_s is None else after_s)
+        limit = now - (self.bounds.silence_ms / 1000 if after_s is None else after_s)
         overdue: list[Operation] = []
         while self._sent and self._sent[0][-1].sent_at <= limit:
             frame = self._sent.popleft()
@@ -422,7 +434,7 @@ class NodeConnection:
         """Return whether operations have been queued for too long although they could be sent."""
         if not self.outbox or self.is_limited or self.state is not ConnectionState.READY:
             return False
-        return now - self.queued_at > self._bounds.queue_ms / 1000
+        return now - self.queued_at > self.bounds.queue_ms / 1000
 
     @property
     def is_limited(self) -> bool:
@@ -453,7 +465,7 @@ class NodeConnection:
         """Return whether the node has outstanding requests and has sent nothing for too long."""
         return (
             self.has_outstanding
-            and now - self.last_activity_at >= self._bounds.silence_ms / 1000 * factor
+            and now - self.last_activity_at >= self.bounds.silence_ms / 1000 * factor
         )
 
     def check(self) -> None:

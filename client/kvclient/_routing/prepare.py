@@ -48,6 +48,8 @@ class OperationPreparer:
     def prepare(self, operation: Operation, session: Session | None, now: float) -> None:
         """Prepare one operation. `session` is used if the operation has none of its own."""
         operation.partition = self._router.partition(operation.keyspace, operation.key)
+        if self._router.consistency and not operation.kind.is_conditional:
+            operation.consistency = operation.consistency or self._router.consistency
         if operation.session is None:
             operation.session = session
         # A conditional operation reads a quorum itself, and has no use for the session's context.
@@ -72,6 +74,7 @@ class OperationPreparer:
         partition = self._router.partition
         for operation in operations:
             operation.partition = partition(operation.keyspace, operation.key)
+            operation.consistency = operation.consistency or self._router.consistency
         session = operations[0].session or session
         if session is not None:
             seen = session.recall_all([(o.keyspace, o.key, o.partition) for o in operations])

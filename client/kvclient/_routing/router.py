@@ -8,8 +8,11 @@ A node that cannot reach a quorum for a partition is avoided for a while, for th
 in a network partition it may still reach a quorum for other keys. The nodes that it did reach are
 probably on its side of the network partition, so the refused operation tries the other nodes first.
 
+With several regions, a `local` operation goes only to the nodes of the region in use. Other
+operations try those nodes first, except that a conditional one prefers its keyspace's home region.
+
 Invariants:
-- A replica that is ready and not avoided is preferred to any other node.
+- A replica that is ready and not avoided is preferred to any other node of its region.
 - A node that refused an operation, or has not answered it yet, is tried again only after all other
   nodes.
 - If all nodes are avoided, they are tried in their normal order.
@@ -20,7 +23,7 @@ See DeCandia et al., "Dynamo" (2007), section 4.5 (partition-aware clients).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from kvclient._base.key_names import Name
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
@@ -29,6 +32,7 @@ from kvclient.errors import InvalidRequest
 from kvproto.address import read_address
 from kvproto.token import TOKEN_BITS, token
 
+DEFAULT_REGION = "default"
 _READY = ConnectionState.READY  # cached, because looking up an enum member is slow
 
 
@@ -44,6 +48,7 @@ class Member:
             possible.
         weight: The node's share of the partitions, relative to the other members' weights.
         state: `joining`, `joined`, `leaving`, or `withdrawing` (leaving before it had joined).
+        region: The node's region.
     """
 
     id: str
@@ -52,6 +57,22 @@ class Member:
     rack: str = ""
     weight: float = 1.0
     state: str = ""
+    region: str = DEFAULT_REGION
+
+
+@dataclass(frozen=True, slots=True)
+class Region:
+    """A group of nodes that holds its own replicas of every key.
+
+    Attributes:
+        name: The region's name.
+        replicas: The number of replicas of each key in this region.
+        state: `joining`, `joined` or `leaving`.
+    """
+
+    name: str
+    replicas: int
+    state: str = "joined"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +94,8 @@ class KeyspaceSettings:
         notify_keyspace_events: The flags that select Redis's keyspace notifications.
         max_bytes: The limit on the live keys and values that each node holds; 0 for no limit.
         evict: `lru` if keys are evicted at the limit, or `none` if writes are refused.
+        consistency: The level of a call that names none: `local`, `global` or `each`.
+        home: The region in which conditional calls are proposed; empty for the first region.
     """
 
     name: str
@@ -88,6 +111,8 @@ class KeyspaceSettings:
     notify_keyspace_events: str = ""
     max_bytes: int = 0
     evict: str = "none"
+    consistency: str = "global"
+    home: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,6 +129,7 @@ class Topology:
         walks: The preference list of each partition, as node numbers.
         generations: For each keyspace, a number above 0 that changes when the keyspace is dropped
             and created again.
+        regions: The regions in the order of their creation; empty if none was ever declared.
     """
 
     cluster_id: bytes
@@ -114,6 +140,15 @@ class Topology:
     keyspaces: Mapping[str, KeyspaceSettings] = field(default_factory=dict)
     walks: tuple[tuple[int, ...], ...] = ()
     generations: Mapping[str, int] = field(default_factory=dict)
+    regions: tuple[Region, ...] = ()
+
+    @property
+    def region_names(self) -> tuple[str, ...]:
+        """The names of the regions that have members; only `default` if none was declared."""
+        present = {each.region for each in self.members}
+        return tuple(each.name for each in self.regions if each.name in present) or (
+            DEFAULT_REGION,
+        )
 
     @property
     def partition_bits(self) -> int:
@@ -139,6 +174,21 @@ class Router:
         self.topology: Topology | None = None
         self.epoch = 0
         """The epoch of the current topology; 0 if there is none."""
+        self.region = ""
+        """The region in use, whose replicas form the quorum of a `local` operation."""
+        self.is_multi_region = False
+        self.consistency = ""
+        """The level of an operation that names none; empty for its keyspace's level."""
+        self._own_region = ""
+        self._is_joined = True
+        self._local_keyspaces: frozenset[str] = frozenset()
+        self._bounds = bounds
+        self._remote_bounds = replace(
+            bounds,
+            silence_ms=max(bounds.silence_ms, bounds.remote_silence_ms),
+            probe_ms=max(bounds.probe_ms, bounds.remote_silence_ms),
+            reset_ms=max(bounds.reset_ms, bounds.remote_reset_ms),
+        )
         self._shared_frame_operations = bounds.company_operations
         self._avoid_s = bounds.avoid_ms / 1000
         self._avoided: dict[int, dict[NodeConnection, float]] = {}
@@ -147,14 +197,14 @@ class Router:
         """
         self._n_of: dict[str, int] = {}
         self.r_of: dict[str, int] = {}
-        """Each keyspace's read quorum, r."""
+        """Each keyspace's read quorum within the region in use."""
         self.default_ttl_ms: dict[str, int] = {}
         """The default TTL of each keyspace that has one."""
         self._connections: Mapping[int, NodeConnection] = {}
         self._walks: Sequence[tuple[int, ...]] = ()
         self.owners_of: Sequence[tuple[NodeConnection, ...]] = ()
-        """For each partition, the connections to all nodes that replicate it in at least one
-        keyspace.
+        """For each partition, the connections to all nodes of the region in use that replicate
+        it in at least one keyspace.
         """
         self._shift = TOKEN_BITS
 
@@ -181,11 +231,54 @@ class Router:
         }
         self._connections = connections
         self._walks = topology.walks or ((),) * topology.partitions
+        self._install_regions(topology)
+        near = {number: each for number, each in connections.items() if each.region == self.region}
         self.owners_of = [
-            tuple([connections[number] for number in walk if number in connections])
-            or self.order(partition)
+            tuple([near[number] for number in walk if number in near])
+            or _order((), near or connections, start=partition)
             for partition, walk in enumerate(self._walks)
         ]
+
+    def _install_regions(self, topology: Topology) -> None:
+        if self.region not in topology.region_names:
+            self.region = topology.region_names[0]
+        self._own_region = self._own_region or self.region
+        self.is_multi_region = len(topology.regions) > 1
+        self._local_keyspaces = frozenset(
+            name for name, each in topology.keyspaces.items() if each.consistency == "local"
+        )
+        if self.is_multi_region:
+            region = next(each for each in topology.regions if each.name == self.region)
+            self.r_of = dict.fromkeys(self.r_of, region.replicas // 2 + 1)
+            self._is_joined = region.state == "joined"
+        region_of = {each.number: each.region for each in topology.members}
+        for number, connection in self._connections.items():
+            connection.region = region_of.get(number, self.region)
+            connection.request_region = self.region if self.is_multi_region else ""
+            connection.is_remote = connection.region != self._own_region
+            connection.bounds = self._remote_bounds if connection.is_remote else self._bounds
+
+    def move_to(self, region: str) -> None:
+        """Use a region from now on. The first region that a client uses is where it runs, so the
+        nodes of any other keep their longer failure timeouts.
+        """
+        self.region, self._own_region = region, self._own_region or region
+        if self.topology is not None:
+            self.install(self.topology, self._connections)
+
+    def _is_local(self, keyspace: str, consistency: str) -> bool:
+        """Return whether a request needs only the region in use, given the level that it names."""
+        if not self._is_joined:
+            return False  # The replicas of a region that joins or leaves form no quorum.
+        level = consistency or self.consistency
+        return level == "local" if level else keyspace in self._local_keyspaces
+
+    def crosses_regions(self, operation: Operation) -> bool:
+        """Return whether an operation may have to wait for another region."""
+        return self.is_multi_region and (
+            operation.kind.is_conditional
+            or not self._is_local(operation.keyspace, operation.consistency)
+        )
 
     def partition(self, keyspace: str, key: Name) -> int:
         """Return the partition of a key."""
@@ -222,10 +315,11 @@ class Router:
         is_avoiding = operation.partition in self._avoided
         owners = self.owners_of[operation.partition]
         if owners and owners[0].state is _READY and not operation.attempts and not is_avoiding:
-            if operation.kind.is_conditional:
+            if not operation.kind.is_conditional:
+                return self._prefer_open_frame(owners, operation)  # the common case
+            if not self.is_multi_region:
                 return owners[0]  # the key's proposer
-            return self._prefer_open_frame(owners, operation)  # the common case
-        order = self.order(operation.partition)
+        order = self.candidates(operation)
         if is_avoiding:
             order = self._avoided_last(operation.partition, order, now)
         if operation.same_side:
@@ -273,17 +367,19 @@ class Router:
         These are the key's replicas and as many further nodes, which may act as fallbacks or reach
         the replicas.
         """
-        order = self.order(operation.partition)
+        order = self.candidates(operation)
         first = order[: 2 * self._n_of.get(operation.keyspace, 1)]
         return any(connection not in operation.refused for connection in first)
 
     def owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
-        """Return the connections to the replicas of an operation's key."""
-        return self.order(operation.partition)[: self._n_of.get(operation.keyspace, 1)]
+        """Return the connections to the replicas of an operation's key, in all regions."""
+        partition = operation.partition
+        order = _order(self._walks[partition], self._connections, start=partition)
+        return order[: self._n_of.get(operation.keyspace, 1)]
 
     def first_owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
-        """Return the connections to the replicas of an operation's key. This is cheaper than
-        `owners`, and does not pad a short replica list with other nodes.
+        """Return the connections to the replicas of an operation's key in the region in use. This
+        is cheaper than `owners`, and does not pad a short replica list with other nodes.
         """
         return self.owners_of[operation.partition][: self._n_of.get(operation.keyspace, 1)]
 
@@ -295,7 +391,29 @@ class Router:
 
     def order(self, partition: int) -> tuple[NodeConnection, ...]:
         """Return all connections in order of preference for a partition. Costs 0.1 us per node."""
-        return _order(self._walks[partition], self._connections, start=partition)
+        order = _order(self._walks[partition], self._connections, start=partition)
+        if self.is_multi_region:
+            return tuple(sorted(order, key=lambda each: each.region != self.region))
+        return order
+
+    def coordinators(
+        self, partition: int, keyspace: str, consistency: str = ""
+    ) -> tuple[NodeConnection, ...]:
+        """Return the connections of `order` that may serve a request at a consistency level."""
+        order = self.order(partition)
+        if self.is_multi_region and self._is_local(keyspace, consistency):
+            return tuple(each for each in order if each.region == self.region)
+        return order
+
+    def candidates(self, operation: Operation) -> tuple[NodeConnection, ...]:
+        """Return the connections to which an operation may be sent, in order of preference."""
+        if not (self.is_multi_region and operation.kind.is_conditional):
+            return self.coordinators(operation.partition, operation.keyspace, operation.consistency)
+        assert self.topology is not None
+        settings = self.topology.keyspaces.get(operation.keyspace)
+        home = settings.home if settings and settings.home else self.topology.regions[0].name
+        proposers = [each for each in self.owners(operation) if each.region == home]
+        return tuple(dict.fromkeys((*proposers, *self.order(operation.partition))))
 
 
 def _order(

@@ -132,7 +132,11 @@ class BulkStream:
                 while operations := self._connection.take_bulk():
                     now = self._loop.time()
                     frame = codec.encode_frame(
-                        operations, epoch=self._epoch(), now=now, slept_s=slept_s()
+                        operations,
+                        epoch=self._epoch(),
+                        now=now,
+                        slept_s=slept_s(),
+                        connection=self._connection,
                     )
                     progress.record(frame)
                     await stream.write(frame)

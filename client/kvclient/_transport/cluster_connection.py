@@ -21,7 +21,9 @@ from typing import Any, TypeVar
 
 from kvclient._base.clock import slept_s
 from kvclient._routing.engine import Engine
+from kvclient._routing.failover import Failover
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
+from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions, own_region
 from kvclient._routing.router import Member, Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.auth_check import Rejection
@@ -29,6 +31,7 @@ from kvclient._transport.command_streams import CommandStreams
 from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.page_streams import FEEDS, SCANS, PageStreams
+from kvclient._transport.region_monitor import RegionMonitor
 from kvclient._transport.topology_codec import status_of, topology_of
 from kvclient._transport.unary import Request, SeedInfo, UnaryCaller, first_answer
 from kvclient.bounds import BOUNDS, Bounds
@@ -68,6 +71,7 @@ class ClusterConnection:
         session: Session | None,
         bounds: Bounds = BOUNDS,
         tls: TLS | None = None,
+        regions: RegionOptions = NO_REGION_OPTIONS,
     ) -> None:
         self.seeds = seeds
         self.bounds = bounds
@@ -98,6 +102,9 @@ class ClusterConnection:
             bounds=bounds,
         )
         self.rejection = Rejection(self.engine)
+        self.monitor = RegionMonitor(self.engine, self.unary, bounds, self._move_to)
+        self._regions = regions
+        self.engine.router.consistency = regions.consistency
 
     @property
     def topology(self) -> Topology:
@@ -125,12 +132,17 @@ class ClusterConnection:
 
         Raises:
             Unavailable: No seed responded. The message lists the addresses that were tried.
-            InvalidRequest: The session belongs to another cluster.
+            InvalidRequest: The session belongs to another cluster, or the region is unknown or
+                ambiguous.
         """
         deadline = self._loop.time() + timeout_s
         topology, status, address = await self._first(
             self.seeds, self.unary.seed_info, timeout_s, retries=True
         )
+        known = topology_of(topology)
+        of_seeds = await self._seed_regions(known, {address: status.node}, deadline)
+        self._regions = self._regions._replace(region=own_region(self._regions, known, of_seeds))
+        self.engine.router.move_to(self._regions.region)
         # The seed does not trust its own clock, so get the time from another node.
         if not status.hlc:
             others = [each.address for each in topology.members if each.address != address]
@@ -139,13 +151,38 @@ class ClusterConnection:
         number = {each.id: each.number for each in topology.members}.get(status.node, 0)
         self.engine.clock.set_max_skew(status.limits.get("max_skew_ms", self.bounds.skew_ms))
         self.engine.clock.observe(status.hlc, status.wall_ms, self._loop.time(), number)
-        self._install(topology_of(topology))
+        self._install(known)
+        if failover := self._regions.failover:
+            # This is no error, because applications must still start after a region was removed.
+            if unknown := [name for name in failover if name not in known.region_names]:
+                log.warning("failover_region_unknown", extra={"regions": unknown})
+            self._spawn(self.monitor.run(Failover((self._regions.region, *failover), self.bounds)))
         for stream in self._streams.values():
             if stream.connection.address == address:
                 stream.dial()
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await stream.is_settled.wait()
+
+    async def _seed_regions(
+        self, topology: Topology, answered: dict[str, str], deadline: float
+    ) -> Sequence[str]:
+        """Return the regions of the seeds, given the node id at each address that has answered.
+
+        A seed can be an alias of a member's address. If the client's region depends on such a
+        seed, the seed is asked for its id.
+        """
+        ids = {each.address: each.id for each in topology.members} | answered
+        if len(topology.regions) > 1 and not self._regions.region:
+            timeout_s = min(
+                self.bounds.remote_silence_ms / 1000, (deadline - self._loop.time()) / 2
+            )
+            self.unary.cluster_id = topology.cluster_id
+            found = await self.unary.statuses([x for x in self.seeds if x not in ids], timeout_s)
+            ids |= {address: status.node for address, status in found.items()}
+        region_of = {each.id: each.region for each in topology.members}
+        regions = [region_of[ids[seed]] for seed in self.seeds if ids.get(seed) in region_of]
+        return regions or topology.region_names
 
     async def _first(
         self,
@@ -223,9 +260,24 @@ class ClusterConnection:
             )
         connections = {number: stream.connection for number, stream in self._streams.items()}
         self.engine.connections = list(connections.values())
-        self.engine.router.install(topology, connections)
+        router = self.engine.router
+        region, was_multi_region = router.region, router.is_multi_region
+        router.install(topology, connections)
+        if region not in (names := topology.region_names):
+            preferred = (self._regions.region, *self._regions.failover, *names)
+            self._move_to(
+                next(x for x in preferred if x in names), f"{region} is not in the cluster"
+            )
+        elif router.is_multi_region and not was_multi_region:
+            self.engine.resend_pending(self._loop.time())
         for stream in old.values():
             self._spawn(self._retire(stream))
+
+    def _move_to(self, region: str, reason: str) -> None:
+        """Send all requests to another region, including those that are pending."""
+        log.warning("region_changed", extra={"region": region, "reason": reason})
+        self.engine.router.move_to(region)
+        self.engine.resend_pending(self._loop.time())
 
     async def _retire(self, stream: NodeStream) -> None:
         """Close the stream to a node that left or moved, and reroute its outstanding operations."""
@@ -264,13 +316,16 @@ class ClusterConnection:
             self._rediscovery = self._loop.call_later(REDISCOVER_S, self._rediscover_if_lost)
 
     def _rediscover_if_lost(self) -> None:
-        """Look up the members' addresses again if operations are pending and all nodes seem down,
-        since the nodes may have moved.
+        """Look up the members' addresses again if operations are pending and all nodes of the
+        region seem down, since the nodes may have moved or been removed.
         """
         self._rediscovery = None
         if not self.engine.pending or self.is_closed:
             return
-        if all(connection.state is ConnectionState.DOWN for connection in self.engine.connections):
+        near = [
+            each for each in self.engine.connections if each.region == self.engine.router.region
+        ]
+        if all(connection.state is ConnectionState.DOWN for connection in near):
             self._spawn(self._rediscover())
         else:
             self._plan_rediscovery()

@@ -87,7 +87,7 @@ def encode_frame(
         slept_s: The total time for which that clock was suspended. It is added to the send time, so
             that the node does not mistake a suspension for network delay.
         connection: The destination. A direct read asks one node for the value and others for
-            digests.
+            digests. With several regions, it also has the region that the frame names.
     """
     keyspaces: dict[str, int] = {}
     gets: list[Operation] = []
@@ -116,6 +116,11 @@ def encode_frame(
         sections["digests"] = {"id": [*map(_id_of, digests)], "key": [*map(_key_of, digests)]}
     if puts:
         sections["puts"] = _put_columns(puts, now)
+    if connection is not None and connection.request_region:
+        sections["region"] = connection.request_region
+        for name, members in (("gets", gets), ("puts", puts)):
+            if any(levels := [each.consistency for each in members]):
+                sections[name]["consistency"] = levels
     if has_collections or len(keyspaces) > 1:
         for name, members in (("gets", gets), ("digests", digests), ("puts", puts)):
             if members:

@@ -15,6 +15,7 @@ import asyncio
 import threading
 import warnings
 
+from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions
 from kvclient._routing.retry import WAS_CLOSED
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
@@ -35,6 +36,7 @@ async def connect(
     bounds: Bounds,
     timeout_s: float,
     tls: TLS | None = None,
+    regions: RegionOptions = NO_REGION_OPTIONS,
 ) -> ClusterConnection:
     """Connect to a cluster.
 
@@ -43,7 +45,7 @@ async def connect(
         Unauthenticated: The nodes rejected the credentials.
         InvalidRequest: The session belongs to another cluster.
     """
-    cluster = ClusterConnection(seeds, session=session, bounds=bounds, tls=tls)
+    cluster = ClusterConnection(seeds, session=session, bounds=bounds, tls=tls, regions=regions)
     try:
         await cluster.connect(timeout_s)
     except BaseException:
@@ -68,8 +70,10 @@ class Connector:
         bounds: Bounds,
         default_s: float,
         tls: TLS | None = None,
+        regions: RegionOptions = NO_REGION_OPTIONS,
     ) -> None:
         self._tls = tls
+        self._regions = regions
         self.cluster: ClusterConnection | None = None
         self._seeds = seeds
         self._session = session
@@ -171,6 +175,7 @@ class Connector:
             bounds=self._bounds,
             timeout_s=timeout_s,
             tls=self._tls,
+            regions=self._regions,
         )
 
     async def _wait_for(self, attempt: asyncio.Task[None], timeout_s: float | None) -> None:

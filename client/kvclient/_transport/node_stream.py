@@ -70,7 +70,6 @@ class NodeStream:
     ) -> None:
         self._owner = owner
         self._engine = owner.engine
-        self._bounds = bounds
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         self._probe: asyncio.Task[None] | None = None
@@ -146,7 +145,10 @@ class NodeStream:
             self.is_settled.set()
             if self._has_received:
                 wait_s = 0.0
-            first, most = self._bounds.reconnect_first_ms, self._bounds.reconnect_most_ms
+            first, most = (
+                self.connection.bounds.reconnect_first_ms,
+                self.connection.bounds.reconnect_most_ms,
+            )
             wait_s = min(max(wait_s * 2, first / 1000), most / 1000)
 
     async def _is_closed_within(self, wait_s: float) -> bool:
@@ -159,7 +161,7 @@ class NodeStream:
         """Open a stream and serve it until it ends. Return the reason why it ended."""
         try:
             self._stream = stream = await self._open()
-            self._progress = TransferProgress(stream, large_bytes=self._bounds.bulk_bytes)
+            self._progress = TransferProgress(stream, large_bytes=self.connection.bounds.bulk_bytes)
             self._pair = os.urandom(16)
             # A node that rejected the client last time is marked ready only once it sends a
             # message.
@@ -194,7 +196,7 @@ class NodeStream:
 
     async def _open(self) -> ClientEnd:
         """Open a stream on a new network connection, or raise StreamEnded."""
-        bounds = self._bounds
+        bounds = self.connection.bounds
         return await dial(
             self.connection.address,
             PIPELINE,
@@ -320,7 +322,7 @@ class NodeStream:
                 self.connection,
                 self._open,
                 hello=self._hello(epoch=self._engine.router.epoch, is_bulk=True),
-                large_bytes=self._bounds.bulk_bytes,
+                large_bytes=self.connection.bounds.bulk_bytes,
                 epoch=lambda: self._engine.router.epoch,
                 on_frame=partial(self._on_frame, is_bulk=True),
                 on_end=self._on_bulk_end,
@@ -352,7 +354,7 @@ class NodeStream:
             return 0.0, 0.0
         main_at = self._progress.last_at(now)
         bulk_at = 0.0 if self._bulk is None else self._bulk.last_activity_at(now)
-        ping_due_at = now - self._bounds.silence_ms / 2000
+        ping_due_at = now - self.connection.bounds.silence_ms / 2000
         is_bulk_active = bulk_at > main_at or self.connection.has_outstanding_large
         if is_bulk_active and max(main_at, self._pinged_at) <= ping_due_at:
             self._pinged_at = now
@@ -361,11 +363,11 @@ class NodeStream:
 
     async def _probe_until_responsive(self) -> None:
         began = self._loop.time()
-        pause_s = self._bounds.probe_ms / 1000
+        pause_s = self.connection.bounds.probe_ms / 1000
         while self.connection.state is ConnectionState.SUSPECTED:
             if await self._answers(pause_s):
                 self._engine.on_frame(self.connection, self._loop.time())
-            elif self._loop.time() - began >= self._bounds.reset_ms / 1000:
+            elif self._loop.time() - began >= self.connection.bounds.reset_ms / 1000:
                 await self._reset()
             elif await self._is_closed_within(pause_s):
                 return

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvclient._routing.router import KeyspaceSettings, Member, Topology
+from kvclient._routing.router import DEFAULT_REGION, KeyspaceSettings, Member, Region, Topology
 from kvclient.results import Status
 from kvproto import kv_pb2 as pb
 from kvproto.usage import node_usage
@@ -25,9 +25,11 @@ def topology_of(message: pb.Topology) -> Topology:
         epoch=message.epoch,
         partitions=partitions,
         members=tuple(
-            Member(m.id, m.number, m.address, m.rack, m.weight, m.state) for m in message.members
+            Member(m.id, m.number, m.address, m.rack, m.weight, m.state, m.region or DEFAULT_REGION)
+            for m in message.members
         ),
         keyspaces={keyspace.name: _settings(keyspace) for keyspace in message.keyspaces},
+        regions=tuple(Region(each.name, each.replicas, each.state) for each in message.regions),
         generations={keyspace.name: keyspace.life + 1 for keyspace in message.keyspaces},
         walks=tuple(tuple(walk[start : start + length]) for start in range(0, len(walk), length))
         if length
@@ -50,6 +52,8 @@ def _settings(keyspace: pb.Keyspace) -> KeyspaceSettings:
         notify_keyspace_events=keyspace.notify_keyspace_events,
         max_bytes=keyspace.max_bytes,
         evict=keyspace.evict or "none",
+        consistency=keyspace.consistency or "global",
+        home=keyspace.home,
     )
 
 

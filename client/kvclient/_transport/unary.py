@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
@@ -237,6 +238,20 @@ class UnaryCaller:
             if is_denial(ended.status):
                 raise PermissionDenied(ended.status.details) from ended
             return None
+
+    async def statuses(self, addresses: Sequence[str], timeout_s: float) -> dict[str, pb.Status]:
+        """Return the status of each node that reports one in time, by address."""
+        found: dict[str, pb.Status] = {}
+
+        async def fetch(address: str) -> None:
+            request = pb.GetStatusRequest()
+            with suppress(StreamEnded):
+                found[address] = await self.call(
+                    address, "GetStatus", request, pb.Status, timeout_s
+                )
+
+        await asyncio.gather(*map(fetch, addresses))
+        return found
 
     async def seed_info(self, address: str, timeout_s: float) -> SeedInfo:
         """Return a seed's topology, status and address, or raise StreamEnded."""

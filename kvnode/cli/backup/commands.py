@@ -14,6 +14,7 @@ from kvnode.cli.arguments import Command
 
 def _backup(parser: Parser) -> None:
     _folder(parser, "the backup directory; it is created if needed")
+    flags.consistency(parser, default="each")
     parser.add_argument(
         "--verify",
         action="store_true",
@@ -35,6 +36,7 @@ def _backup(parser: Parser) -> None:
 
 def _restore(parser: Parser) -> None:
     _folder(parser, "the backup directory")
+    flags.region(parser)
     parser.add_argument(
         "--snapshot", metavar="NAME", help="a name from `backup --list`, or latest (the default)"
     )

@@ -2,7 +2,8 @@
 
 Each partition is read from r replicas while the cluster serves requests. A backup is therefore
 complete even with a node down, and contains every write that was acknowledged before it started.
-Writes made during the backup may or may not be included.
+Writes made during the backup may or may not be included. With several regions, that takes a
+majority in each of them, because a `local` write may exist in only one.
 
 A snapshot appears only when it is complete and durable, and older ones are removed only after that.
 A keyspace that is dropped during the backup is left out, unless the user asked for it by name.
@@ -104,6 +105,7 @@ async def _read_cluster(
         timeout=arguments.timeout,
         session=False,
         bounds=Bounds(conflicts=sys.maxsize),  # The default would cut the conflict log short.
+        **target.region_options(arguments),
     ) as client:
         topology = client.topology
         target.check_cluster(topology.cluster_id, arguments)

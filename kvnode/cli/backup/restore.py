@@ -121,7 +121,9 @@ async def _restore_snapshot(
     folder, addresses = restorer.folder, target.reachable(arguments)
     wants_users = arguments.users or not (arguments.keyspace or arguments.into)
     saved_users = folder.users(snapshot.name) if wants_users else None
-    async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
+    async with kvclient.AsyncClient(
+        addresses, timeout=arguments.timeout, session=False, **target.region_options(arguments)
+    ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         done = [await _resume_point(client, folder, space, name) for space, name in spaces]
         restorer.was_complete = all(point.has_all_values for point in done)

@@ -2,7 +2,7 @@
 
 A scan retries each page until its timeout, so without this check `count` and `backup` would report
 a lost quorum only after half a minute. The check fails only when the case is clear. While data is
-moving, or if the nodes disagree, the scan itself decides.
+moving, at the level `local`, or if the nodes disagree, the scan itself decides.
 """
 
 from __future__ import annotations
@@ -46,7 +46,14 @@ def why_unreadable(
 
     def reasons(down: set[str]) -> dict[str, str]:
         chosen = (keyspace for keyspace in topology.keyspaces if keyspace.name in names)
-        found = {each.name: _reason(topology, each, down, r, collection) for each in chosen}
+        found = {}
+        for each in chosen:
+            is_regional = len(topology.regions) > 1
+            level = (arguments.consistency or each.consistency) if is_regional else "global"
+            if level == "each":
+                found[each.name] = "" if collection else _missing_region(topology, down)
+            elif level != "local":
+                found[each.name] = _reason(topology, each, down, r, collection)
         return {name: reason for name, reason in found.items() if reason}
 
     if not reasons(down):
@@ -63,6 +70,23 @@ def _down(responses: Iterable[kv_pb2.Status | str]) -> set[str]:
     alive = {status.node for status in statuses}
     alive |= {peer.node for peer in peers if peer.state != "down"}
     return {peer.node for peer in peers} - alive
+
+
+def _missing_region(topology: kv_pb2.Topology, down: set[str]) -> str:
+    """Return why a scan at the level `each` fails without the nodes in `down`, or ""."""
+    length = topology.walk_length
+    lists = [topology.walk[at : at + length] for at in range(0, len(topology.walk), length)]
+    for region in topology.regions:
+        members = [each for each in topology.members if (each.region or "default") == region.name]
+        up = {each.number for each in members if each.id not in down}
+        least = min(len(up.intersection(each)) for each in lists)
+        if region.state == "joined" and 2 * least <= region.replicas:
+            return (
+                f"region {region.name!r} has no read quorum (down: {', '.join(sorted(down))}); "
+                "start the nodes, or pass --consistency global, or --consistency local --region "
+                "NAME, both of which can miss recent writes"
+            )
+    return ""
 
 
 def _reason(

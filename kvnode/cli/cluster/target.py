@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvnode.cli import admin_rpc
 from kvnode.cli.arguments import Arguments, command_line
@@ -56,12 +56,22 @@ def reachable(arguments: Arguments) -> tuple[str, ...]:
     return addresses
 
 
+def region_options(arguments: Arguments) -> dict[str, Any]:
+    """Return the client's options for --region and --consistency, if a data command has them."""
+    from kvclient._routing.regions import ANY_REGION  # noqa: PLC0415 (slow import)
+
+    given = vars(arguments)
+    return {"region": given.get("region") or ANY_REGION, "consistency": given.get("consistency")}
+
+
 @contextmanager
-def client(arguments: Arguments) -> Iterator[kvclient.Client]:
+def client(arguments: Arguments, **options: Any) -> Iterator[kvclient.Client]:
     """Open a client for admin requests. Raises: CommandError, if no node is reachable."""
     import kvclient  # noqa: PLC0415 (slow import, which most commands do not need)
+    from kvclient._routing.regions import ANY_REGION  # noqa: PLC0415
 
-    with kvclient.Client(reachable(arguments), timeout=_FIND_S, session=False) as found:
+    options.setdefault("region", ANY_REGION)
+    with kvclient.Client(reachable(arguments), timeout=_FIND_S, session=False, **options) as found:
         check_cluster(found.topology.cluster_id, arguments)
         yield found
 

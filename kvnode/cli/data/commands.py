@@ -32,6 +32,7 @@ def _request(parser: Parser) -> None:
 
 def _get(parser: Parser) -> None:
     _request(parser)
+    flags.consistency(parser)
     flags.quorum(parser, "r", "answer")
     parser.add_argument(
         "--explain",
@@ -55,6 +56,7 @@ def _get(parser: Parser) -> None:
 
 def _write(parser: Parser) -> None:
     _request(parser)
+    flags.consistency(parser)
     flags.quorum(parser, "w", "acknowledge the write")
 
 
@@ -91,6 +93,7 @@ def _lifetime(text: str) -> float:
 
 def _ttl(parser: Parser) -> None:
     _request(parser)
+    flags.consistency(parser)
     flags.quorum(parser, "r", "answer")
 
 
@@ -159,6 +162,7 @@ def _files(parser: Parser) -> None:
         "--prefix", type=key, default=b"", metavar="P", help="prepend this to each file's key"
     )
     flags.jobs(parser)
+    flags.consistency(parser)
 
 
 def _keys(parser: Parser) -> None:
@@ -195,6 +199,7 @@ def _range(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
+    flags.consistency(parser)
     flags.quorum(parser, "r", "answer")
     parser.add_argument("collection", type=key, metavar="COLLECTION", help="the collection's name")
     parser.add_argument(
@@ -224,6 +229,7 @@ def _scan(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
+    flags.consistency(parser)
     flags.quorum(parser, "r", "answer")
     parser.add_argument(
         "prefix",

@@ -64,6 +64,8 @@ def condition_of(arguments: Arguments, read_value: Callable[[str], bytes]) -> Co
         raise UsageError(f"pass only one condition, not both {given[0]} and {given[1]}")
     if arguments.w is not None:
         raise UsageError(f"--w cannot be used with {given[0]}, which always needs a majority")
+    if arguments.consistency:
+        raise UsageError(f"--consistency cannot be used with {given[0]}, which is always global")
     return Condition(
         present=arguments.if_present,
         version=arguments.if_version,
@@ -81,6 +83,8 @@ def check_get(arguments: Arguments) -> None:
             raise UsageError(f"{formats[0]} needs --latest: a plain get has no usable version")
     elif arguments.r is not None:
         raise UsageError("--r cannot be used with --latest, which always needs a majority")
+    elif arguments.consistency:
+        raise UsageError("--consistency cannot be used with --latest, which is always global")
     elif arguments.explain:
         raise UsageError("--explain cannot be used with --latest: it explains a plain get")
     elif len(formats) > 1:

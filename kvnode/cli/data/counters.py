@@ -27,6 +27,7 @@ def incr(arguments: Arguments) -> int:
         keyspace=arguments.keyspace,
         by=arguments.by,
         w=arguments.w or 0,
+        consistency=arguments.consistency or "",
         ttl_ms=_ttl_ms(arguments.ttl),
     )
     if arguments.collection is None:
@@ -34,7 +35,7 @@ def incr(arguments: Arguments) -> int:
     else:
         request.entry.collection, request.entry.key = arguments.collection, arguments.key
     topology = target.topology(arguments)
-    addresses = [member.address for member in topology.members]
+    addresses = _coordinators(topology, arguments)
     data, refusal = request.SerializeToString(), target.unreachable_message(addresses, arguments)
     for address, status in admin_rpc.statuses(addresses).items():
         if isinstance(status, str):
@@ -55,6 +56,19 @@ def incr(arguments: Arguments) -> int:
         else:
             return 0
     raise CommandError(refusal)
+
+
+def _coordinators(topology: kv_pb2.Topology, arguments: Arguments) -> list[str]:
+    """Return the addresses to try. A unary call runs in the region of the node that receives it."""
+    members = [*topology.members]
+    if len(topology.regions) > 1 or arguments.region:
+        with target.client(arguments, **target.region_options(arguments)) as client:
+            near = {each.id for each in client.topology.members if each.region == client.region}
+        members.sort(key=lambda each: each.id not in near)
+        levels = {each.name: each.consistency for each in topology.keyspaces}
+        if (arguments.consistency or levels.get(arguments.keyspace)) == "local":
+            members = [each for each in members if each.id in near]
+    return [each.address for each in members]
 
 
 def _ttl_ms(ttl: float | None) -> int:

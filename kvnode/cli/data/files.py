@@ -115,6 +115,7 @@ async def _process_files(
         addresses,
         timeout=arguments.timeout,
         session=False,  # Each key is accessed only once, so no session is needed.
+        **target.region_options(arguments),
     ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)

@@ -134,7 +134,9 @@ def opened(arguments: Arguments) -> Iterator[kvclient.Keyspace | kvclient.Collec
         CommandError: No node accepts connections.
     """
     addresses = target.reachable(arguments)
-    with kvclient.Client(addresses, timeout=arguments.timeout) as client:
+    with kvclient.Client(
+        addresses, timeout=arguments.timeout, **target.region_options(arguments)
+    ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         collection = arguments.collection

@@ -21,6 +21,7 @@ def _import(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
+    flags.consistency(parser)
     parser.add_argument(
         "file",
         metavar="FILE",
@@ -64,6 +65,7 @@ def _export(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
+    flags.consistency(parser, default="each")
     parser.add_argument(
         "prefix", type=key, nargs="?", default=b"", metavar="PREFIX",
         help="only keys with this prefix, and collections whose names have it",
@@ -82,6 +84,7 @@ def _save(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
+    flags.consistency(parser, default="each")
     parser.add_argument(
         "prefix", type=key, metavar="PREFIX", help="the key prefix; '' selects all keys"
     )
@@ -93,6 +96,7 @@ def _watch(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
+    flags.region(parser)
     parser.add_argument(
         "prefix", type=key, nargs="?", default=b"", metavar="PREFIX",
         help="only keys and collections with this prefix",

@@ -39,7 +39,10 @@ _FINISHED = "the export had finished before the interrupt, so no work was cut sh
 def export(arguments: Arguments) -> int:
     """Export the keys with a prefix, and the entries of collections whose names have it."""
     began, exported, missing = time.monotonic(), 0, 0
-    with target.client(arguments) as client, _written(arguments.out) as file:
+    with (
+        target.client(arguments, **target.region_options(arguments)) as client,
+        _written(arguments.out) as file,
+    ):
         kind = arguments.format or (arguments.out or "").casefold().rpartition(".")[2]
         keyspace = client.keyspace(arguments.keyspace)
         settings = client.topology.keyspaces.get(arguments.keyspace)

@@ -135,7 +135,9 @@ async def _store_rows(
     tally: ImportTally,
     shown: Progress,
 ) -> None:
-    async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
+    async with kvclient.AsyncClient(
+        addresses, timeout=arguments.timeout, session=False, **target.region_options(arguments)
+    ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         value_bytes = await value_limit(addresses)

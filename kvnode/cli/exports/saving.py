@@ -77,7 +77,9 @@ def _print_summary(tally: Tally, began: float) -> None:
 async def _save_files(
     arguments: Arguments, addresses: tuple[str, ...], tally: Tally, shown: Progress
 ) -> None:
-    async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
+    async with kvclient.AsyncClient(
+        addresses, timeout=arguments.timeout, session=False, **target.region_options(arguments)
+    ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         saving = Saver(keyspace, os.fsencode(arguments.folder), tally, shown)

@@ -39,6 +39,7 @@ def bench(arguments: Arguments) -> int:
     jobs = planned(arguments)
     where = ",".join(target.reachable(arguments))
     options = {key: getattr(arguments, key) for key in ("keyspace", "r", "w")}
+    options |= target.region_options(arguments)
     options = {key: value for key, value in options.items() if value is not None}
     interrupts.set_outcome("the run is incomplete; keys that begin with bench: stay in the cluster")
     for job in populations(jobs):
@@ -106,7 +107,9 @@ def _check_settings(where: str, options: Options, job: Job, arguments: Arguments
     """
     key = key_at(0, job.value_bytes)
     thread = thread_of(0, job.value_bytes, WORKLOADS[job.workload].thread)
-    with kvclient.Client(where, keyspace=arguments.keyspace, timeout=TIMEOUT_S) as db:
+    with kvclient.Client(
+        where, keyspace=arguments.keyspace, timeout=TIMEOUT_S, **target.region_options(arguments)
+    ) as db:
         target.check_cluster(db.topology.cluster_id, arguments)
         keys = db.collection(thread) if thread else db
         if job.is_load:

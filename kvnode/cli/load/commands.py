@@ -28,6 +28,7 @@ def _bench(parser: Parser) -> None:
     flags.keyspace(parser)
     flags.quorum(parser, "r", "respond to a read")
     flags.quorum(parser, "w", "acknowledge a write")
+    flags.consistency(parser)
     parser.add_argument(
         "--workload", type=words("a workload"), default=("a",), metavar="NAME,…",
         help="YCSB workloads a to f, or put, get, put-many, get-many (500 keys per call); "

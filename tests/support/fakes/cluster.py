@@ -55,6 +55,8 @@ class Row:
     timeout_ms: int
     flags: int
     collection: bytes
+    region: str
+    consistency: str
 
     @property
     def name(self) -> tuple[str, bytes]:
@@ -122,6 +124,8 @@ def rows_of(node: str, request: pb.PipelineRequest) -> Iterator[Row]:
                 columns.timeout_ms[at],
                 _at(columns.flags, at, 0),
                 _at(columns.collection, at, b""),
+                request.region,
+                _at(columns.consistency, at, ""),
             )
 
 
@@ -138,6 +142,7 @@ class FakeNode(grpc.GenericRpcHandler):
         self.id = f"n{number}"
         self.port = 0
         self.received: list[Row] = []
+        self.region = ""
         self.frames = 0
         self.script: Script = lambda row: None
         self.is_draining = False
@@ -265,6 +270,7 @@ class FakeNode(grpc.GenericRpcHandler):
             hlc=hlc,
             wall_ms=EPOCH_HLC >> 16,
             limits=self.cluster.limits,
+            region_links=[{"region": each.name} for each in self.cluster.moving.regions],
         )
         return status.SerializeToString()
 
@@ -478,7 +484,7 @@ class FakeCluster:
             epoch=self.epoch,
             partitions=self.partitions,
             members=[
-                pb.Member(id=node.id, number=node.number, address=node.address)
+                pb.Member(id=node.id, number=node.number, address=node.address, region=node.region)
                 for node in self.members
             ],
             keyspaces=self.keyspaces.values(),
@@ -513,6 +519,8 @@ class Bench:
     session: Session | None = None
     now: float = 1000.0
     slept_s: float = 0.0
+    topology: Topology | None = None
+    region: str = ""
 
     def __post_init__(self) -> None:
         self.alarms: list[float] = []
@@ -530,7 +538,8 @@ class Bench:
         self.connections = [self._connection(number) for number in range(1, self.count + 1)]
         self.engine.connections = list(self.connections)
         walk = tuple(connection.number for connection in self.connections)
-        topology = Topology(
+        self.engine.router.move_to(self.region)
+        topology = self.topology or Topology(
             cluster_id=b"c" * 16,
             name="bench",
             epoch=1,

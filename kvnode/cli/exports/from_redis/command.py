@@ -83,7 +83,9 @@ async def _check_server(server: Server, timeout_s: float) -> int:
 async def _copy(
     arguments: Arguments, addresses: tuple[str, ...], server: Server, tally: Tally, shown: Progress
 ) -> None:
-    async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
+    async with kvclient.AsyncClient(
+        addresses, timeout=arguments.timeout, session=False, **target.region_options(arguments)
+    ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         if (settings := await keyspace.stored().settings()) is None:

@@ -47,9 +47,12 @@ def run(commands, *answers, repeat_writes=True, timeout_s=60):
     ]
     cluster = SimpleNamespace(
         is_closed=False,
+        monitor=SimpleNamespace(),
         topology=SimpleNamespace(members=nodes),
         engine=SimpleNamespace(
-            router=SimpleNamespace(order=lambda _: nodes, partition=lambda *_: 0)
+            router=SimpleNamespace(
+                consistency="", coordinators=lambda *_: nodes, partition=lambda *_: 0
+            )
         ),
         commands=SimpleNamespace(stream_to=stream_to, is_failing=lambda _: False),
         rediscover=lambda _: asyncio.sleep(0),

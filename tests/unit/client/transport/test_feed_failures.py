@@ -20,6 +20,8 @@ def test_a_cause_is_named_once_and_a_retry_that_times_out_does_not_hide_it(monke
 
     cluster = SimpleNamespace(
         is_closed=False,
+        engine=SimpleNamespace(router=SimpleNamespace(region="default")),
+        monitor=SimpleNamespace(),
         cluster_id=b"",
         topology=SimpleNamespace(epoch=1, members=()),
         feeds=SimpleNamespace(stream_to=lambda _: SimpleNamespace(fetch=fetch)),
