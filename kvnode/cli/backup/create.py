@@ -236,6 +236,8 @@ class BackupWriter:
             notify_keyspace_events=settings.notify_keyspace_events,
             max_bytes=settings.max_bytes,
             evict=settings.evict,
+            consistency=settings.consistency,
+            home=settings.home,
             keys=keys,
             segments=tuple(segments),
         )

@@ -43,6 +43,8 @@ _V0_4_DEFAULTS = {
     "notify_keyspace_events": "",
     "max_bytes": 0,
     "evict": "none",
+    "consistency": "global",
+    "home": "",
 }
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
@@ -78,6 +80,8 @@ class SavedKeyspace:
     notify_keyspace_events: str = ""
     max_bytes: int = 0
     evict: str = "none"
+    consistency: str = "global"
+    home: str = ""
     keys: int = 0
     """The number of keys. Backups from older versions also count tombstones."""
     segments: tuple[str, ...] = ()

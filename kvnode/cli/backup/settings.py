@@ -1,6 +1,6 @@
 """Applies a backup's keyspace settings during a restore, and reports those that are not applied.
 
-An existing keyspace keeps its replication factor and quorums (n, r and w), because they were chosen
+An existing keyspace keeps its n, r, w, consistency level and home region, because they were chosen
 for the target cluster. Every setting that ends up different from the backup's is printed.
 """
 
@@ -14,7 +14,7 @@ from typing import Any
 import kvclient
 from kvnode.cli.backup.folder import SavedKeyspace
 
-_NUMBERS = ("n", "r", "w")
+_KEPT = ("n", "r", "w", "consistency", "home")
 
 
 async def restore(
@@ -33,9 +33,9 @@ async def restore(
         await _create(client, space, name)
         is_changed = True
     before = client.topology.keyspaces[name]
-    differing = {
-        key: pair for key, pair in _differences(space, before).items() if key not in _NUMBERS
-    }
+    differing = {key: pair for key, pair in _differences(space, before).items() if key not in _KEPT}
+    if before.consistency == "local" and space.resolve == "majority":
+        del differing["resolve"]  # The nodes would refuse this combination.
     if differing and not keep_existing:
         try:
             await client.alter_keyspace(name, **{key: new for key, (_, new) in differing.items()})
@@ -80,15 +80,17 @@ async def limit_lifted(
 
 async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str) -> None:
     """Create a keyspace with the backup's settings, with n, r and w capped at the number of
-    nodes.
+    nodes. If the cluster has several regions, they determine n, r and w instead.
     """
     n = min(space.n, len(client.topology.members))
+    regions = {member.region for member in client.topology.members}
+    is_fixed = len(regions) > 1
     try:
         await client.create_keyspace(
             name,
-            n=n,
-            r=min(space.r, n),
-            w=min(space.w, n),
+            n=None if is_fixed else n,
+            r=None if is_fixed else min(space.r, n),
+            w=None if is_fixed else min(space.w, n),
             sloppy=space.sloppy,
             resolve=space.resolve,
             ttl=space.ttl_ms / 1_000 or None,
@@ -98,6 +100,8 @@ async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str)
             notify_keyspace_events=space.notify_keyspace_events,
             max_bytes=space.max_bytes,
             evict=space.evict,
+            consistency=space.consistency,
+            home=space.home if space.home in regions else None,
         )
     except kvclient.InvalidRequest:
         # Ignore the error if the keyspace now exists: a request from a restore that was just killed
@@ -123,6 +127,8 @@ def _differences(
         "notify_keyspace_events": (now.notify_keyspace_events, space.notify_keyspace_events),
         "max_bytes": (now.max_bytes, space.max_bytes),
         "evict": (now.evict, space.evict),
+        "consistency": (now.consistency, space.consistency),
+        "home": (now.home, space.home),
     }
     return {key: (old, new) for key, (old, new) in pairs.items() if old != new}
 
@@ -132,6 +138,6 @@ def _text(setting: str, value: object) -> str:
 
 
 def _value(setting: str, value: object) -> str:
-    if setting == "notify_keyspace_events":
+    if setting in ("notify_keyspace_events", "home"):
         return str(value) or "none"
     return "none" if setting == "ttl" and not value else str(value).lower()

@@ -24,6 +24,9 @@ RESOLVE = ("majority", "newest", "siblings")
 DURABILITY = ("fsync", "periodic")
 
 
+CONSISTENCY = ("local", "global", "each")
+
+
 EVICT = ("none", "lru")
 
 
@@ -171,6 +174,13 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
         "--evict", type=_one_of(EVICT), choices=EVICT, metavar="HOW",
         help="at the limit, refuse writes (none) or evict the least recently used keys (lru)",
     )  # fmt: skip
+    parser.add_argument(
+        "--consistency", type=_one_of(CONSISTENCY), choices=CONSISTENCY, metavar="LEVEL",
+        help="the quorum across regions: local, global or each",
+    )  # fmt: skip
+    parser.add_argument(
+        "--home", metavar="REGION", help="the region in which conditional calls are proposed"
+    )
 
 
 def _one_of(words: tuple[str, ...]) -> Callable[[str], str]:

@@ -40,6 +40,8 @@ _SETTINGS = (
     "isolate_commands",
     "feed",
     "notify_keyspace_events",
+    "consistency",
+    "home",
     "max_bytes",
     "evict",
 )
@@ -60,14 +62,17 @@ def show(arguments: Arguments) -> int:
         values = {"cluster": known.name, "epoch": known.epoch, "keyspaces": listed}
         print(json.dumps(values, indent=2))
         return 0
-    rows = [[one.name, *_cells(one), *_usage_cells(usage.get(one.name))] for one in keyspaces]
+    rows = [
+        [one.name, *_cells(one, known), *_usage_cells(usage.get(one.name))] for one in keyspaces
+    ]
     spare = "notify_keyspace_events,isolate_commands,feed,durability,ttl"
     of_limits = "evict,evictions,hit_rate,size,max_bytes"
+    spare = f"{spare},resolve,sloppy,{of_limits}" if has_limit else f"{of_limits},{spare}"
     terminal.table(
         ("keyspace", *_SETTINGS, "size", "hit_rate", "evictions"),
         rows,
         right="n,r,w,ttl,feed,max_bytes,size,hit_rate,evictions",
-        spare=f"{spare},resolve,sloppy,{of_limits}" if has_limit else f"{of_limits},{spare}",
+        spare=f"{spare},home" if known.regions else f"home,consistency,{spare}",
     )
     return 0
 
@@ -96,7 +101,8 @@ def alter(arguments: Arguments) -> int:
         if named or not numbers:
             transfers.expect_change(arguments, "keyspace list")
             client.alter_keyspace(arguments.name, **named, timeout=change_s)
-        if numbers and not client.transfers().is_over:
+        is_staged = numbers or ("consistency" in named and len(client.topology.regions) > 1)
+        if is_staged and not client.transfers().is_over:
             if arguments.detach:
                 shows = command_line("transfers --watch", arguments.data)
                 print(f"change accepted; `{shows}` shows the progress")
@@ -153,7 +159,7 @@ def _report_change(done: str, client: kvclient.Client, arguments: Arguments) -> 
     interrupts.set_outcome(f"keyspace {arguments.name} was {done}")
     now = client.topology.keyspaces.get(arguments.name)
     # The keyspace may already have been dropped again.
-    values = dict(zip(_SETTINGS, _cells(now), strict=True)) if now else {}
+    values = dict(zip(_SETTINGS, _cells(now, client.topology), strict=True)) if now else {}
     settings = ", ".join(
         f"{setting} = {value}" for setting, value in values.items() if value != "-"
     )
@@ -217,6 +223,8 @@ def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:
                 one.isolate_commands,
                 one.feed_s or None,
                 one.notify_keyspace_events or None,
+                one.consistency,
+                one.home or None,
                 one.max_bytes or None,
                 None if one.evict == "none" else one.evict,
             ),
@@ -225,8 +233,10 @@ def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:
     )
 
 
-def _cells(one: kvclient.KeyspaceSettings) -> list[str]:
+def _cells(one: kvclient.KeyspaceSettings, topology: kvclient.Topology) -> list[str]:
     values = _settings(one) | {"max_bytes": _size_cell(one.max_bytes) if one.max_bytes else None}
+    if one.consistency == "global" and not topology.regions:
+        values["consistency"] = None
     return [_cell(value) for value in values.values()]
 
 

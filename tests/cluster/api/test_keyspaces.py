@@ -218,6 +218,7 @@ def test_keyspace_commands_apply_changes_and_update_cluster_toml(
     assert shown["keyspaces"][1] == {
         "name": "carts", "n": 3, "r": 2, "w": 2, "sloppy": False, "resolve": "siblings",
         "ttl": 3600, "durability": "fsync", "isolate_commands": True,
+        "consistency": "global", "home": None,
         "feed": None, "notify_keyspace_events": None,
         "max_bytes": None, "evict": None, "usage": None,
     }  # fmt: skip

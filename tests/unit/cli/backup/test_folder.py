@@ -264,6 +264,8 @@ def test_a_freshly_formatted_disk_takes_a_backup(tmp_path):
         {"notify_keyspace_events": "gK"},
         {"max_bytes": 5},
         {"evict": "lru"},
+        {"consistency": "each"},
+        {"home": "us"},
     ],
 )
 def test_only_a_snapshot_with_a_new_setting_needs_the_format_of_0_4_0(tmp_path, settings):
@@ -275,6 +277,14 @@ def test_only_a_snapshot_with_a_new_setting_needs_the_format_of_0_4_0(tmp_path, 
 
     text = (tmp_path / "snapshots" / "1.json").read_text()
     assert f'"format": {3 if settings else 1},' in text
-    for name in ("isolate_commands", "feed_s", "notify_keyspace_events", "max_bytes", "evict"):
+    for name in (
+        "isolate_commands",
+        "feed_s",
+        "notify_keyspace_events",
+        "max_bytes",
+        "evict",
+        "consistency",
+        "home",
+    ):
         assert (name in text) is (name in settings)
     assert folder.load("1") == saved

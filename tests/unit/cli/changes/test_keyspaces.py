@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.cli.changes import commands, keyspaces
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.core.ring.topology import Durability, Evict, Resolve
+from kvnode.core.ring.topology import Consistency, Durability, Evict, Resolve
 from kvnode.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
@@ -72,6 +72,8 @@ class KeyspaceCluster:
             setattr(known[change.set_feed.name], field.name, value)
         for field, value in change.set_limit.ListFields():
             setattr(known[change.set_limit.name], field.name, value)
+        for field, value in change.set_regions.ListFields():
+            setattr(known[change.set_regions.name], field.name, value)
         del self.node.topology.keyspaces[:]
         self.node.topology.keyspaces.extend(known.values())
 
@@ -200,6 +202,8 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
         "isolate_commands",
         "feed",
         "notify_keyspace_events",
+        "consistency",
+        "home",
         "max_bytes",
         "evict",
         "size",
@@ -207,8 +211,8 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
         "evictions",
     ]
     assert rows == [
-        ["default", "1", "1", "1", "true", "majority", "-", "fsync", "true", *["-"] * 7],
-        ["carts", "1", "1", "1", "false", "majority", "60", "fsync", "true", *["-"] * 7],
+        ["default", "1", "1", "1", "true", "majority", "-", "fsync", "true", *["-"] * 9],
+        ["carts", "1", "1", "1", "false", "majority", "60", "fsync", "true", *["-"] * 9],
     ]
     shown = json.loads(run("keyspace", "list", "--json", *where)[1])
     assert (shown["cluster"], shown["epoch"]) == ("far", 2)
@@ -216,7 +220,7 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
         "name": "carts", "n": 1, "r": 1, "w": 1, "sloppy": False, "resolve": "majority",
         "ttl": 60, "durability": "fsync", "isolate_commands": True,
         "feed": None, "notify_keyspace_events": None,
-        "max_bytes": None, "evict": None, "usage": None,
+        "max_bytes": None, "evict": None, "usage": None, "consistency": "global", "home": None,
     }  # fmt: skip
 
 
@@ -251,6 +255,7 @@ def test_resolve_and_durability_options_accept_the_values_of_cluster_toml() -> N
     assert tuple(Resolve) == commands.RESOLVE
     assert tuple(Durability) == commands.DURABILITY
     assert tuple(Evict) == commands.EVICT
+    assert tuple(Consistency) == commands.CONSISTENCY
 
 
 def test_feed_and_notification_flags_reach_cluster_toml(run: Run, cluster: LocalCluster) -> None:
@@ -312,6 +317,14 @@ def test_keyspace_list_shows_the_usage_of_a_limited_keyspace(run: Run, far: Keys
 
 
 @pytest.mark.slow
+def test_create_and_alter_set_the_level_and_the_home(far, run):
+    where = "carts", "--seeds", far.node.address
+    out = run("keyspace", "create", *where, "--consistency=LOCAL", "--home=EU")[1]
+    assert out.endswith("consistency = local, home = EU\n")
+    out = run("keyspace", "alter", *where, "--consistency=each", "--home=")[1]
+    assert out.endswith("consistency = each\n")
+
+
 def test_eviction_without_a_limit_prints_a_note(far, run):
     alter = "keyspace", "alter", "default", "--seeds", far.node.address
     assert "nothing is evicted" in run(*alter, "--evict=lru")[2]
