@@ -20,7 +20,10 @@ class FakeClient:
         self.error: kvclient.KVError | None = None
         self.topology = SimpleNamespace(cluster_id=b"")
 
-    def __call__(self, addresses: tuple[str, ...], *, timeout: float) -> FakeClient:
+    def __call__(
+        self, addresses: tuple[str, ...], *, timeout: float, region: str, consistency: str | None
+    ) -> FakeClient:
+        self.region, self.consistency = region, consistency
         self.asked.append((addresses, timeout))
         return self
 

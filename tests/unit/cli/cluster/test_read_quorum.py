@@ -51,8 +51,10 @@ def nodes(monkeypatch):
     return fake
 
 
-def check(seeds=NODES, timeout=None, **options):
-    arguments = Namespace(seeds=seeds, timeout=timeout or DefaultTimeout(30))
+def check(seeds=NODES, timeout=None, consistency=None, **options):
+    arguments = Namespace(
+        seeds=seeds, timeout=timeout or DefaultTimeout(30), consistency=consistency
+    )
     return why_unreadable(arguments, ["default", "loose", "unknown"], **options)
 
 
@@ -75,6 +77,18 @@ def test_a_lost_quorum_is_reported_with_the_nodes_that_are_down(nodes):
 def test_a_valid_r_replaces_that_of_the_keyspace(nodes, r, expected):
     nodes.kill("n1", "n2")
     assert list(check(r=r)) == expected
+
+
+def test_the_level_decides_whether_a_scan_needs_an_absent_region(nodes):
+    for member, region in zip(nodes.topology.members, ("eu", "us", "ap", "eu"), strict=True):
+        member.region = region
+    for region in ("eu", "us", "ap"):
+        nodes.topology.regions.add(name=region, replicas=1, state="joined")
+    nodes.kill("n2")
+    assert check() == {}
+    assert "region 'us' has no read quorum" in check(consistency="each")["default"]
+    nodes.kill("n2", "n3")
+    assert (list(check()), check(consistency="local")) == (["default"], {})
 
 
 def test_a_collection_needs_only_the_replicas_of_its_partition(nodes):

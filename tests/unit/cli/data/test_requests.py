@@ -48,6 +48,14 @@ def test_flags_reach_the_client(run: Run, fake: FakeClient) -> None:
     ]  # fmt: skip
 
 
+def test_region_and_level_reach_the_client_unless_the_call_is_conditional(run, fake):
+    assert run("put", "k", "v", *SEEDS, "--region", "us", "--consistency", "each")[0] == 0
+    assert (fake.region, fake.consistency) == ("us", "each")
+    for words in (("get", "k", "--latest"), ("put", "k", "v", "--if-absent")):
+        status, _, error = run(*words, *SEEDS, "--consistency", "local")
+        assert (status, "always global" in error) == (2, True)
+
+
 def test_get_fails_for_a_missing_key_but_not_for_an_empty_value(run: Run, fake: FakeClient) -> None:
     fake.record = None
     assert run("get", "k\x07", *SEEDS) == (1, "", "kvnode: key 'k\\x07' not found\n")
