@@ -143,7 +143,7 @@ class Background:
                 view = self.holdings.shared(node, partition)
                 if view is not None:
                     roots[node, partition] = replica.trees.root(partition, view.least_n)
-        busy = schedule.exchanges.in_flight + schedule.repairer.in_flight + self.responder.in_flight
+        busy = schedule.exchanges_in_flight + schedule.repairs_in_flight + self.responder.in_flight
         busy += replica.proofs.fences.pending
         return Convergence(replica.proofs.unproven, replica.trees.unknown, busy, roots)
 

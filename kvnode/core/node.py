@@ -493,6 +493,8 @@ class Node:
         self.jobs.run(service.job, handler, *event, self._tick())
 
     def _run_services(self) -> None:
+        # The lag must grow even while the anti-entropy job is paused.
+        self.background.holdings.lag.follow(self.replica.topology, self._now)
         # The Paxos proposer is not a background service, because it must never be paused. It runs
         # after the services, so that it can propose the rebalancer's new steps at once.
         self.jobs.on_time(self._tick())

@@ -212,6 +212,7 @@ def exchange(
     *,
     rechecks: bool,
     is_unproven: bool = False,
+    bridged: int = 0,
 ) -> Conversation:
     """Compare a partition with a peer and repair the keys that differ.
 
@@ -224,6 +225,7 @@ def exchange(
             receives no writes. A topology change cannot wait for hot keys to stop changing either.
         is_unproven: This node is unproven (it may be missing acknowledged writes) and may lack most
             of the records.
+        bridged: Differing leaves are listed together if at most this many equal ones separate them.
 
     Returns:
         Whether the exchange is complete: every key was equal at some instant, or was repaired.
@@ -232,7 +234,7 @@ def exchange(
     spots: list[_Spot] = []
     is_empty = is_unproven and not trees.root(view.partition, view.least_n)
     everything = trees.leaf_bounds(view.partition, 0, LEAVES - 1)
-    ranges = [everything] if is_empty else (yield from _ranges(trees, view))
+    ranges = [everything] if is_empty else (yield from _ranges(trees, view, bridged))
     if is_empty or (is_unproven and ranges and (yield from _is_lacking(ranges))):
         yield from _copy(ranges)
         if tally.copied:
@@ -347,7 +349,7 @@ def _token(edge: bytes | None) -> int:
     return 1 << 64 if edge is None else int.from_bytes(edge[:8], "big")
 
 
-def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[Range]]:
+def _ranges(trees: HashTrees, view: SharedRanges, bridged: int) -> Generator[Step, Any, list[Range]]:
     """Return the key ranges whose hashes differ between the two nodes."""
     partition, least_n = view.partition, view.least_n
     theirs: Sequence[int] = yield FetchHashes(())
@@ -363,23 +365,23 @@ def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[R
     for at, group in enumerate(groups):
         first = group * GROUP_LEAVES
         other[first : first + GROUP_LEAVES] = received[at * GROUP_LEAVES : (at + 1) * GROUP_LEAVES]
-    return [trees.leaf_bounds(partition, *run) for run in runs_of(mine, other)]
+    return [trees.leaf_bounds(partition, *run) for run in runs_of(mine, other, bridged)]
 
 
-def runs_of(mine: Sequence[int], other: Sequence[int]) -> list[tuple[int, int]]:
+def runs_of(mine: Sequence[int], other: Sequence[int], bridged: int = 0) -> list[tuple[int, int]]:
     """Return the first and last index of each sequence of adjacent Merkle leaves that differ.
 
     A leaf that is empty on both nodes does not end a sequence, because an empty leaf adds no keys
-    to the listing.
+    to the listing. Nor do up to `bridged` other equal leaves.
     """
     runs: list[tuple[int, int]] = []
-    is_open = False
+    equal = 0
     for at, (here, there) in enumerate(zip(mine, other, strict=True)):
         if here != there:
-            runs.append((runs.pop()[0], at) if is_open else (at, at))
-            is_open = True
+            runs.append((runs.pop()[0], at) if runs and equal <= bridged else (at, at))
+            equal = 0
         elif here:
-            is_open = False
+            equal += 1
     return runs
 
 

@@ -57,7 +57,7 @@ high because a paused exchange causes no load.
 
 
 @dataclass(slots=True)
-class _Run:
+class Run:
     """The state of one running or paused exchange (a comparison of a partition with a peer)."""
 
     begun: ExchangeStart
@@ -66,7 +66,9 @@ class _Run:
     due_at: Instant
     """When the pause ends, or when the outstanding request times out."""
     since: Instant
-    """When the exchange started or last resumed after a pause."""
+    """When the exchange started or last resumed after a pause, plus its round trips to another
+    region since then, which are not work.
+    """
     is_pausing: bool = False
     answer: bytes | None = None
     """The last key of the latest batch of streamed records. Streaming continues after this key when
@@ -122,7 +124,7 @@ class ExchangeRunner:
         self._new_id = new_id
         self._on_capacity = on_capacity
         self._queue: dict[tuple[NodeNumber, Partition], ExchangeStart] = {}
-        self._runs: dict[tuple[NodeNumber, Partition], _Run] = {}
+        self._runs: dict[tuple[NodeNumber, Partition], Run] = {}
         self._by_id: dict[int, tuple[tuple[NodeNumber, Partition], NodeNumber]] = {}
         """Maps each outstanding request id to the (peer, partition) being compared and the node
         that must respond.
@@ -146,6 +148,10 @@ class ExchangeRunner:
     def is_in_flight(self, peer: NodeNumber, partition: Partition) -> bool:
         """Return whether an exchange of this partition with the peer is in progress or queued."""
         return (peer, partition) in self._runs or (peer, partition) in self._queue
+
+    def open_partitions(self) -> set[Partition]:
+        """Return the partitions that have a running or paused exchange."""
+        return {partition for _, partition in self._runs}
 
     def is_valid(self, begun: ExchangeStart) -> bool:
         """Return whether the results of a partition's comparison with a peer can still be trusted.
@@ -230,16 +236,18 @@ class ExchangeRunner:
         due = [run for run in self._runs.values() if run.due_at <= now]
         for run in due:
             if not run.is_pausing:
-                self._end(run, is_complete=False)
+                self._on_timeout(run)
             elif self._has_capacity:
                 self._resume(run, run.answer)
         while self._queue and self._has_capacity and len(self._runs) < _OPEN_MAX:
-            self._start(self._queue.pop(next(iter(self._queue))))
+            if (name := self._next_queued()) is None:
+                break
+            self._start(self._queue.pop(name))
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
         at = self._capacity_at
-        if self._queue and at is not None and len(self._runs) < _OPEN_MAX:
+        if self._queue and at is not None and len(self._runs) < _OPEN_MAX and self._next_queued():
             return at
         # At the concurrency limit, a paused exchange resumes when a running one ends, so the end of
         # its pause needs no timer.
@@ -270,7 +278,18 @@ class ExchangeRunner:
     def _has_capacity(self) -> bool:
         return self._capacity_at == self._now
 
-    def _rest(self, run: _Run) -> None:
+    def _next_queued(self) -> tuple[NodeNumber, Partition] | None:
+        """Return the peer and partition of the exchange to start next, if one may start."""
+        return next(iter(self._queue), None)
+
+    def _bridged_leaves(self) -> int:
+        """Return how many equal leaves are listed along with the differing ones around them."""
+        return 0
+
+    def _on_timeout(self, run: Run) -> None:
+        self._end(run, is_complete=False)
+
+    def _rest(self, run: Run) -> None:
         """Delay the next exchange after one has ended or paused, to leave time for client requests.
 
         If a topology change waits for the exchange, the delay applies only after a full batch of
@@ -289,13 +308,13 @@ class ExchangeRunner:
         tally, trees = ExchangeStats(), self._holdings.trees
         rechecks = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
         conversation = exchange(
-            trees, begun.view, tally, rechecks=rechecks, is_unproven=begun.may_copy
+            trees, begun.view, tally, rechecks=rechecks, is_unproven=begun.may_copy, bridged=self._bridged_leaves()
         )
-        run = _Run(begun, conversation, tally, Instant(self._now + ANSWER_US), self._now)
+        run = Run(begun, conversation, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run
         self._execute(run, next(conversation))
 
-    def _resume(self, run: _Run, answer: Any) -> None:
+    def _resume(self, run: Run, answer: Any) -> None:
         """Pass the result of a step to the exchange, and execute its next step."""
         if not self.is_valid(run.begun):
             self._end(run, is_complete=False)
@@ -309,9 +328,11 @@ class ExchangeRunner:
         else:
             self._execute(run, step)
 
-    def _execute(self, run: _Run, step: Step) -> None:
+    def _execute(self, run: Run, step: Step) -> None:
         peer, partition = run.begun.peer, run.begun.view.partition
         run.step, run.due_at = step, Instant(self._now + ANSWER_US)
+        if not isinstance(step, Pause):
+            run.since = Instant(run.since + self._holdings.round_trips_us.get(peer, 0))
         match step:
             case FetchHashes(groups):
                 run.expected = len(groups) * GROUP_LEAVES or GROUPS
@@ -337,7 +358,7 @@ class ExchangeRunner:
             case _:
                 assert_never(step)
 
-    def _list(self, run: _Run, step: FetchKeys) -> None:
+    def _list(self, run: Run, step: FetchKeys) -> None:
         peer, partition = run.begun.peer, run.begun.view.partition
         run.ours = run.theirs = None
         run.limit = step.limit
@@ -348,7 +369,7 @@ class ExchangeRunner:
         scan_id = self._id_for(run, self._holdings.number)
         self._out.scans.append(Scan(scan_id, Family.RECORDS, step.start, step.end, step.limit))
 
-    def _take_copies(self, run: _Run, response: KeysResponse) -> None:
+    def _take_copies(self, run: Run, response: KeysResponse) -> None:
         """Store a batch of streamed records, and let other exchanges run before the next batch."""
         run.tally.copied += len(response.records)
         free_at = self.copies.take(response, self._now)
@@ -361,11 +382,11 @@ class ExchangeRunner:
             run.answer, run.due_at = response.covered, free_at
             self._rest(run)
 
-    def _compare_if_both(self, run: _Run) -> None:
+    def _compare_if_both(self, run: Run) -> None:
         if run.ours is not None and run.theirs is not None:
             self._resume(run, (run.ours, run.theirs))
 
-    def _repair(self, run: _Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
+    def _repair(self, run: Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
         run.repairing, run.repaired = len(keys), 0
         # Extend the timeout by the time that these repairs can take. All exchanges share one rate
         # limit for key repairs.
@@ -391,7 +412,7 @@ class ExchangeRunner:
             else:
                 self._end(self._runs[name], is_complete=False)
 
-    def _end(self, run: _Run, *, is_complete: bool) -> None:
+    def _end(self, run: Run, *, is_complete: bool) -> None:
         for request in [each for each, known in self._by_id.items() if known[0] == _name(run)]:
             del self._by_id[request]
         run.conversation.close()
@@ -403,7 +424,7 @@ class ExchangeRunner:
         is_valid = is_complete and self.is_valid(run.begun)
         self._on_end(run.begun, run.tally, is_valid, self._now, self._out)
 
-    def _run_of(self, request: int, responder: NodeNumber) -> _Run | None:
+    def _run_of(self, request: int, responder: NodeNumber) -> Run | None:
         """Return the exchange that waits for `responder` to answer this request, or None if the
         response is late, duplicated or unexpected.
         """
@@ -413,7 +434,7 @@ class ExchangeRunner:
         del self._by_id[request]
         return self._runs.get(name)
 
-    def _id_for(self, run: _Run, responder: NodeNumber) -> int:
+    def _id_for(self, run: Run, responder: NodeNumber) -> int:
         number = self._new_id()
         self._by_id[number] = (_name(run), responder)
         return number
@@ -424,5 +445,5 @@ def _page_in(response: KeysResponse) -> KeyPage:
     return KeyPage(hashes, None if response.is_last else response.covered)
 
 
-def _name(run: _Run) -> tuple[NodeNumber, Partition]:
+def _name(run: Run) -> tuple[NodeNumber, Partition]:
     return run.begun.peer, run.begun.view.partition

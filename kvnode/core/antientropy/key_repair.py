@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kvnode.core.antientropy.congestion import CongestionWindow
 from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -74,11 +75,16 @@ class KeyRepairer:
     """Runs this node's key repairs within a concurrency limit and a rate limit."""
 
     __slots__ = (
-        "_earned_at", "_here", "_jobs", "_new_id", "_per_s", "_tokens", "_waiting", "_window",
+        "_congestion", "_earned_at", "_here", "_jobs", "_new_id", "_per_s", "_tokens", "_waiting",
+        "_window",
     )  # fmt: skip
 
-    def __init__(self, here: NodeNumber, new_id: NewId, *, window: int, per_s: int) -> None:
-        """Repair at most `window` keys at a time, and start at most `per_s` repairs a second."""
+    def __init__(self, here: NodeNumber, new_id: NewId, *, window: int, per_s: int, congestion: CongestionWindow | None = None) -> None:
+        """Repair at most `window` keys at a time, and start at most `per_s` repairs a second.
+
+        `congestion` narrows the window further, to what the link can carry.
+        """
+        self._congestion = congestion
         self._here = here
         self._new_id = new_id
         self._window = window
@@ -124,13 +130,13 @@ class KeyRepairer:
         elapsed = now - self._earned_at
         self._tokens = min(float(self._window), self._tokens + elapsed * self._per_s / 1e6)
         self._earned_at = now
-        while self._waiting and self._tokens >= 1 and len(self._jobs) < self._window:
+        while self._waiting and self._tokens >= 1 and self._has_capacity(now):
             self._tokens -= 1
             self._begin(self._waiting.popleft(), now, out)
 
     def next_wake(self, now: Instant) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        if self._waiting and len(self._jobs) < self._window:
+        if self._waiting and self._has_capacity(now):
             return Instant(now + 1 + int(max(0.0, 1 - self._tokens) * 1e6 / self._per_s))
         first = next(iter(self._jobs.values()), None)
         return None if first is None else first.gives_up_at
@@ -183,6 +189,9 @@ class KeyRepairer:
             if job.peer == peer:
                 self._end(job_id, now, out, is_repaired=False)
 
+    def _has_capacity(self, now: Instant) -> bool:
+        return len(self._jobs) < (self._congestion.size(now) if self._congestion else self._window)
+
     def _begin(self, waiting: _Waiting, now: Instant, out: Outbox) -> None:
         key, peer, done, is_held, is_one_way = waiting
         holder = self._here if is_held else peer
@@ -195,8 +204,13 @@ class KeyRepairer:
     def _send(self, job_id: int, job: _Job, record: Encoded, now: Instant, out: Outbox) -> None:
         job.holder = job.peer if job.holder == job.here else job.here
         job.turns += 1
+        if self._congestion:
+            self._congestion.on_record(len(record))
         deadline = Instant(now + _TIMEOUT_US)
         out.send(job.holder, ReplicaWrite(job_id, job.key, record, deadline, WriteKind.REPAIR, 0))
 
     def _end(self, job_id: int, now: Instant, out: Outbox, *, is_repaired: bool) -> None:
-        self._jobs.pop(job_id).done(is_repaired, now, out)
+        job = self._jobs.pop(job_id)
+        if self._congestion:
+            self._congestion.on_end(job.peer, now - (job.gives_up_at - _TIMEOUT_US), now)
+        job.done(is_repaired, now, out)

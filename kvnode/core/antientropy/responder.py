@@ -15,12 +15,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import NamedTuple, assert_never
 
 from kvnode.core.antientropy.closing import NO_REPORT, BallotCloser, PaxosReport
 from kvnode.core.antientropy.exchange import PAGE, KeyPage, SharedRanges, shared, visited
 from kvnode.core.antientropy.legacy_guard import LegacyGuard
+from kvnode.core.antientropy.region_lag import RegionLag
 from kvnode.core.background_messages import (
     ExchangeRequest,
     HashesRequest,
@@ -40,7 +41,7 @@ from kvnode.core.features import PeerLevels
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Registry, Service, Tick
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.messages import NodeNumber, Outbox, Scan, Scanned
+from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,
     GROUPS,
@@ -75,6 +76,8 @@ class Holdings(NamedTuple):
     proofs: UnprovenPartitions
     topology: Callable[[], Topology]
     closer: BallotCloser
+    round_trips_us: Mapping[NodeNumber, int]
+    lag: RegionLag
 
     @classmethod
     def of(cls, replica: Replica) -> Holdings:
@@ -84,7 +87,7 @@ class Holdings(NamedTuple):
             replica.number, replica.marks, replica.node_clock, replica.proofs,
             topology=lambda: replica.topology, turn=lambda: replica.turn,
         )  # fmt: skip
-        return cls(replica.number, replica.last_own, *state, lambda: replica.topology, closer)
+        return cls(replica.number, replica.last_own, *state, lambda: replica.topology, closer, replica.round_trips_us, RegionLag(replica.number))
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
         """Return the keyspaces of a partition that this node and a peer both own.
@@ -177,6 +180,7 @@ class ExchangeStart(NamedTuple):
     """This node's topology epoch when the comparison began."""
     fence_generation: int = 0
     """The result of `Fences.generation` when the comparison began."""
+    began_at: Instant = Instant(0)
 
     @property
     def is_awaited(self) -> bool:
@@ -193,6 +197,7 @@ class _Comparison(NamedTuple):
     drops: int
     """How many times this node had discarded the partition's node clock by then."""
     paxos: PaxosReport
+    began_at: Instant
 
 
 OnPeerClock = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
@@ -256,7 +261,7 @@ class ExchangeResponder(Service):
         match request:
             case RootsRequest():
                 answers = tuple(
-                    self._compare(sender, request.id, line, may_write=tick.has_disk_space)
+                    self._compare(sender, request.id, line, tick)
                     for line in request.lines
                 )
                 epoch = self._holdings.topology().epoch
@@ -325,7 +330,7 @@ class ExchangeResponder(Service):
         )
 
     def _compare(
-        self, peer: NodeNumber, roots_id: int, line: PartitionRoot, *, may_write: bool
+        self, peer: NodeNumber, roots_id: int, line: PartitionRoot, tick: Tick
     ) -> RootResult:
         holdings = self._holdings
         view = holdings.compared(peer, line.partition)
@@ -340,8 +345,10 @@ class ExchangeResponder(Service):
         # seen writes) and is not comparing records.
         if line.digest:
             drops = holdings.node_clock.drops_of(view.partition)
-            self._compared[peer, view.partition] = _Comparison(roots_id, drops, theirs)
-            if mine.root == line.root and may_write:
+            self._compared[peer, view.partition] = _Comparison(roots_id, drops, theirs, tick.now)
+            if mine.root == line.root:
+                holdings.lag.on_complete(peer, view.partition, tick.now)
+            if mine.root == line.root and tick.has_disk_space:
                 holdings.closer.on_complete(peer, view, theirs)
         report = holdings.node_clock.report(view.partition)
         if mine.digest == line.digest:
@@ -373,7 +380,9 @@ class ExchangeResponder(Service):
 
     def _scan(self, peer: NodeNumber, request: KeysRequest, out: Outbox) -> None:
         view = self._holdings.compared(peer, request.partition)
-        if view is None or len(self._scans) >= _SCANS_MAX:
+        # A peer in another region runs four times as many exchanges at once.
+        most = 4 * _SCANS_MAX if self._holdings.topology().is_multi_region else _SCANS_MAX
+        if view is None or len(self._scans) >= most:
             self._refuse(peer, request, out)
             return
         if self._legacy.must_refuse(peer, request):
@@ -424,6 +433,7 @@ class ExchangeResponder(Service):
             )
             return
         self._holdings.closer.on_complete(peer, view, began.paxos)
+        self._holdings.lag.on_complete(peer, view.partition, began.began_at)
         self._on_peer_clocks(peer, view, PeerClocks(request.report, request.is_proven, began.paxos))
 
 

@@ -30,11 +30,13 @@ from dataclasses import dataclass, field
 from typing import assert_never
 
 from kvnode.core.antientropy.closing import PaxosReport
+from kvnode.core.antientropy.congestion import CongestionWindow
 from kvnode.core.antientropy.exchange import ExchangeStats
 from kvnode.core.antientropy.exchange_runner import ANSWER_US, ExchangeRunner
 from kvnode.core.antientropy.former_replica import FormerReplica
 from kvnode.core.antientropy.key_repair import KeyRepairer
 from kvnode.core.antientropy.progress import AntiEntropyProgress
+from kvnode.core.antientropy.remote_runner import RemoteExchangeRunner
 from kvnode.core.antientropy.responder import ExchangeStart, Holdings, OnPeerClock, PeerClocks
 from kvnode.core.antientropy.streaming import Store, StreamSources
 from kvnode.core.background_messages import (
@@ -104,7 +106,8 @@ class ExchangeSchedule(Service):
 
     __slots__ = (
         "_changed_after", "_hints_for", "_holdings", "_limits", "_now", "_on_peer_clocks", "_out",
-        "_peers", "_sources", "_wakes_at", "exchanges", "former", "progress", "repairer",
+        "_peers", "_remote", "_repairers", "_runners", "_sources", "_wakes_at", "exchanges",
+        "former", "progress", "repairer",
     )  # fmt: skip
 
     job = JobName.ANTI_ENTROPY
@@ -154,6 +157,29 @@ class ExchangeSchedule(Service):
             holdings, self.repairer, limits, self._new_id,
             store=store, on_end=self._on_end, on_capacity=self._wake,
         )  # fmt: skip
+        wide = limits.between_regions()
+        remote_repairer = KeyRepairer(
+            holdings.number, self._new_id,
+            window=wide.exchange_window, per_s=wide.exchange_keys_per_s,
+            congestion=CongestionWindow(wide, holdings.round_trips_us),
+        )  # fmt: skip
+        self._remote = RemoteExchangeRunner(
+            self.exchanges, holdings, remote_repairer, wide, self._new_id,
+            store=store, on_end=self._on_end, on_capacity=self._wake,
+        )  # fmt: skip
+        # Each of these ignores the responses to the other's requests.
+        self._runners = (self.exchanges, self._remote)
+        self._repairers = (self.repairer, remote_repairer)
+
+    @property
+    def exchanges_in_flight(self) -> int:
+        """The number of exchanges that are running, paused or queued, with peers in any region."""
+        return sum(runner.in_flight for runner in self._runners)
+
+    @property
+    def repairs_in_flight(self) -> int:
+        """The number of keys that are being repaired or are queued, with peers in any region."""
+        return sum(repairer.in_flight for repairer in self._repairers)
 
     # ---- events --------------------------------------------------------------------------
 
@@ -162,7 +188,8 @@ class ExchangeSchedule(Service):
 
         The peer may have restarted, so earlier exchanges with it are aborted.
         """
-        self.exchanges.on_down(peer)
+        for runner in self._runners:
+            runner.on_down(peer)
         wait = _SETTLE_US if self._holdings.proofs.is_whole else 0
         at = Instant(tick.now + wait)
         self._peers[peer] = _Peer(at, at)
@@ -171,8 +198,10 @@ class ExchangeSchedule(Service):
     def on_down(self, peer: NodeNumber, tick: Tick) -> None:
         """Abort all comparisons with a peer that has gone down."""
         self._peers.pop(peer, None)
-        self.exchanges.on_down(peer)
-        self.repairer.on_down(peer, tick.now, tick.out)
+        for runner in self._runners:
+            runner.on_down(peer)
+        for repairer in self._repairers:
+            repairer.on_down(peer, tick.now, tick.out)
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Invalidate the comparisons of partitions whose owners have changed.
@@ -203,7 +232,8 @@ class ExchangeSchedule(Service):
         """
         for peer in self._peers.values():
             peer.left = deque(each for each in peer.left if each not in partitions)
-        self.exchanges.stop(partitions)
+        for runner in self._runners:
+            runner.stop(partitions)
 
     def needs(self, message: Message) -> Needs:
         """Return the local data to read before a batch of streamed records is merged: each key's
@@ -220,20 +250,24 @@ class ExchangeSchedule(Service):
         if isinstance(response, RootsResponse):
             self._on_roots(sender, response)
         elif isinstance(response, HashesResponse | KeysResponse):
-            self.exchanges.on_response(sender, response, tick.now, tick.out)
+            for runner in self._runners:
+                runner.on_response(sender, response, tick.now, tick.out)
 
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Handle the result of a scan of this node's own records."""
         self._now, self._out, self._wakes_at = tick.now, tick.out, tick.now
-        self.exchanges.on_scanned(event.id, event.pairs, tick.now, tick.out)
+        for runner in self._runners:
+            runner.on_scanned(event.id, event.pairs, tick.now, tick.out)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
         """Handle a record that was read for a key repair."""
-        self.repairer.on_read_reply(sender, reply, tick.now, tick.out)
+        for repairer in self._repairers:
+            repairer.on_read_reply(sender, reply, tick.now, tick.out)
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
         """Handle the reply to a repair write."""
-        self.repairer.on_write_reply(sender, reply, tick.now, tick.out)
+        for repairer in self._repairers:
+            repairer.on_write_reply(sender, reply, tick.now, tick.out)
 
     def on_time(self, tick: Tick) -> None:
         """Run the partition comparisons, exchanges and key repairs that are due."""
@@ -246,13 +280,22 @@ class ExchangeSchedule(Service):
             # its quick recovery than they lose to the extra load.
             is_busy = tick.is_busy or now < self.exchanges.copies.yields_until
             is_busy = is_busy and not self._holdings.proofs.is_missed
-            self.exchanges.on_time(now, out, is_busy=is_busy)
+            for runner in self._runners:
+                runner.on_time(now, out, is_busy=is_busy)
             self._wakes_at = self._earliest()
-        self.repairer.on_time(now, out)
+        for repairer in self._repairers:
+            repairer.on_time(now, out)
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        return earliest(self._wakes_at, self.repairer.next_wake(self._now))
+        local, remote = self._repairers
+        return earliest(self._wakes_at, local.next_wake(self._now), remote.next_wake(self._now))
+
+    def _is_remote(self, peer: NodeNumber) -> bool:
+        return self._holdings.topology().is_remote(self._holdings.number, peer)
+
+    def _runner_for(self, peer: NodeNumber) -> ExchangeRunner:
+        return self._remote if self._is_remote(peer) else self.exchanges
 
     def _wake(self, now: Instant) -> None:
         self._wakes_at = now
@@ -282,6 +325,12 @@ class ExchangeSchedule(Service):
             peer.hints = None
         initiates = is_for_all and self._holdings.number < number
         peer.left.extend(proofs.owned() if initiates else self._wanting())
+        if initiates and self._is_remote(number):
+            # The nodes of a region begin at different partitions. Otherwise they would all send
+            # the same missed writes across the link at the same time.
+            regions, own = self._holdings.topology().region_of, self._holdings.number
+            neighbours = [node for node, region in regions.items() if region == regions[own]]
+            peer.left.rotate(len(peer.left) * neighbours.index(own) // len(neighbours))
         peer.left.extend(self.former.wanted(number))
         soon = Instant(self._now + _RETRY_US) if self._in_a_hurry(number) else peer.all_at
         peer.next_at = min(peer.all_at, soon)
@@ -331,7 +380,7 @@ class ExchangeSchedule(Service):
             since = comparisons.since if is_awaited else 0
             begun = ExchangeStart(
                 number, view, report, unproven_generation, nothing, drops, root=root, since=since,
-                epoch=holdings.topology().epoch,
+                epoch=holdings.topology().epoch, began_at=self._now,
                 fence_generation=holdings.proofs.fences.generation(partition),
             )  # fmt: skip
             peer.lines[partition] = begun
@@ -371,7 +420,7 @@ class ExchangeSchedule(Service):
                 # Hand records over only to an owner that has caught up (is proven). Until then, the
                 # owner cannot know which of this former owner's versions are already superseded.
                 if answer.is_proven:
-                    self.exchanges.add(begun)
+                    self._runner_for(begun.peer).add(begun)
             case RootComparison.DIFFER:
                 # Pass on the peer's node clock (its summary of seen writes) now, for purging
                 # tombstones. The clock is valid whether or not the exchange completes.
@@ -392,7 +441,7 @@ class ExchangeSchedule(Service):
         is_new = self._holdings.proofs.may_lack_most(partition)
         may_copy = is_new and self._sources.may_copy(partition, begun.peer)
         self.progress.on_begin(begun.peer, partition)
-        self.exchanges.add(begun._replace(may_copy=may_copy))
+        self._runner_for(begun.peer).add(begun._replace(may_copy=may_copy))
 
     def _is_in_flight(self, peer: NodeNumber, partition: Partition) -> bool:
         """Return whether an exchange of this partition with the peer is in progress or queued.
@@ -401,7 +450,7 @@ class ExchangeSchedule(Service):
         records are streamed only once.
         """
         others = self._peers if self._holdings.proofs.may_lack_most(partition) else (peer,)
-        return any(self.exchanges.is_in_flight(other, partition) for other in others)
+        return any(each.is_in_flight(other, partition) for other in others for each in self._runners)
 
     def _has_to_wait(self, peer: NodeNumber, partition: Partition) -> bool:
         """Return whether an exchange with this peer must be postponed.
@@ -450,7 +499,9 @@ class ExchangeSchedule(Service):
             if theirs.is_proven:
                 self.former.on_complete(view.partition, begun.peer, begun.root)
             return
-        if begun.report != theirs.report or (theirs.paxos.epoch and not were_equal):
+        # The peer needs to learn of the completion to close ballots, and to measure its lag.
+        is_awaited = theirs.paxos.epoch or self._is_remote(begun.peer)
+        if begun.report != theirs.report or (is_awaited and not were_equal):
             try:
                 holdings.take_over(view, theirs.report)
             except BadClockReport:
@@ -461,6 +512,7 @@ class ExchangeSchedule(Service):
             self._out.send(begun.peer, over, durable=True)
         self._on_peer_clocks(begun.peer, view, theirs)
         self.progress.on_complete(begun.peer, view.partition, self._now)
+        holdings.lag.on_complete(begun.peer, view.partition, begun.began_at)
         self._count_towards_proofs(begun)
         holdings.closer.on_complete(begun.peer, view, theirs.paxos)
 
@@ -489,7 +541,7 @@ class ExchangeSchedule(Service):
 
     def _earliest(self) -> Instant | None:
         wakes = [_wakes_at(peer, self._now) for peer in self._peers.values()]
-        return earliest(self.exchanges.next_wake(), *wakes)
+        return earliest(self.exchanges.next_wake(), self._remote.next_wake(), *wakes)
 
 
 def _wakes_at(peer: _Peer, now: Instant) -> Instant:

@@ -242,7 +242,7 @@ class RepairCalls:
         """Yield the anti-entropy and cleanup metrics. This runs outside the node's thread."""
         background = self._node.background
         progress, proofs = background.schedule.progress, background.holdings.proofs
-        under_way = background.schedule.exchanges.in_flight
+        under_way = background.schedule.exchanges_in_flight
         yield (
             "gauge",
             "exchanges_under_way",

@@ -5,7 +5,7 @@ rest.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import grpc
@@ -45,7 +45,9 @@ class ClusterService:
         pump: Pump,
         *,
         gate: Gate | None = None,
+        region_status: Callable[[], kv_pb2.Status] = kv_pb2.Status,
     ) -> None:
+        self._region_status = region_status
         self._node = node
         self._identity = identity
         self._engine = engine
@@ -89,7 +91,7 @@ class ClusterService:
         """Return this node's status."""
         topology = self._node.topology
         member = topology.by_number(self._node.number)
-        return kv_pb2.Status(
+        status = kv_pb2.Status(
             node=self._identity.id,
             cluster=topology.name,
             cluster_id=topology.cluster_id,
@@ -121,6 +123,8 @@ class ClusterService:
             limits=self._node.limits.overrides(),
             keyspaces=limited_keyspaces(self._node),
         )
+        status.MergeFrom(self._region_status())
+        return status
 
     def _state(self) -> str:
         state = self._readiness.state

@@ -7,6 +7,7 @@ for the time that has passed. See docs/internals/storage-format.md.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import repeat
 from operator import attrgetter
@@ -114,6 +115,8 @@ class PeerCodec:
     def __init__(self, validator: Validator, now_us: Callable[[], Instant]) -> None:
         self._validator = validator
         self._now_us = now_us
+        self.sent_bytes = Counter[str]()
+        """The bytes of the frames for each other region, which the links in both directions add."""
 
     def encode(self, frame: peer_pb2.PeerFrame, messages: Iterable[PeerMessage]) -> bytes:
         """Add the messages to a frame from `NodeIdentity.begin_frame`, and serialize it."""

@@ -90,13 +90,17 @@ class InboundLink:
         self.reader: Reader | None = None
         """The stream's reader, which the transport sets."""
         self._service = service
+        topology = service.identity.topology
+        is_remote = topology.is_remote(service.identity.number, number)
+        self._remote_region = topology.region_of[number] if is_remote else ""
+        self._limits = service.limits.between_regions() if is_remote else service.limits
         self.outgoing = new_queue(
             self._encode,
             payload,
             # On the stream for large messages, do not delay sending in order to batch.
             lambda: 0 if is_bulk else self.in_flight.count,
             lambda: self.in_flight.response_time.ms,
-            service.limits,
+            self._limits,
         )
         self.calls = Pieces(self._request_frame)
         self.latches = IncomingLatches(
@@ -138,7 +142,7 @@ class InboundLink:
 
     def _end_if_silent(self) -> float | None:
         # By this time the peer's own failure detector has given this node up.
-        ends_us = self.received_us + 2_000 * self._service.limits.silence_ms
+        ends_us = self.received_us + 2_000 * self._limits.silence_ms
         if (left_us := ends_us - self._service.clock.now_us()) > 0:
             return left_us / 1e6 + 0.001
         log.info("latches_dropped peer=%d why=the peer has stopped sending", self.number)
@@ -160,7 +164,10 @@ class InboundLink:
         elif self.latches.is_due:
             self.latches.fill(frame)
         self.needs_topology = self.needs_heartbeat = self._needs_delivery_report = False
-        return self._service.codec.encode(frame, messages)
+        data = self._service.codec.encode(frame, messages)
+        if self._remote_region:
+            self._service.codec.sent_bytes[self._remote_region] += len(data)
+        return data
 
 
 @dataclass(slots=True)

@@ -207,7 +207,10 @@ class Link:
             peer.send_latches(frame)
         if (tracing := peer.pump.tracing).open:
             tracing.propagate(frame, messages)
-        return peer.codec.encode(frame, messages)
+        data = peer.codec.encode(frame, messages)
+        if peer.is_remote:
+            peer.codec.sent_bytes[peer.region] += len(data)
+        return data
 
 
 class Peer:
@@ -228,6 +231,7 @@ class Peer:
         """Create the peer. `report` is called with the detector's state changes."""
         self.number = member.number
         self.id = member.id
+        self.region = member.region
         self.address = address
         self.identity = identity
         self.codec = codec

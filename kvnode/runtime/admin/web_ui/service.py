@@ -68,7 +68,7 @@ class PageService:
         work = self._sampler.work(self._cluster.status())
         self._events.report(work)
         work.hints.extend(each for each in self._cluster.hints().ledgers if each.pending)
-        work.exchanges = self._node.background.schedule.exchanges.in_flight
+        work.exchanges = self._node.background.schedule.exchanges_in_flight
         if self._certificates is not None:
             work.certificate_s = int(self._certificates.seconds_left())
         return work

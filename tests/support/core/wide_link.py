@@ -1,0 +1,114 @@
+"""An in-memory cluster of two regions, whose link has a delay, a bandwidth and a bounded queue."""
+
+from __future__ import annotations
+
+import heapq
+from itertools import count
+
+from kvnode.core.messages import Instant, PeerRoundTrip
+from kvnode.core.ring.topology import Consistency, Keyspace, Member, Region, Resolve, Topology
+from kvnode.core.settings import Limits
+from kvnode.runtime.admin.regions import RegionReport
+from kvnode.runtime.peers.link import payload
+from tests.support.core.cluster import Cluster
+from tests.unit.core.builders import SECOND_US
+
+_TICK_US = 5_000
+
+
+def two_regions(size: int, *, bits: int = 2) -> Topology:
+    """Return the regions eu and us with `size` nodes each, and a `local` default keyspace."""
+    members = [
+        Member(number=at, id=f"n{at}", address=f"127.0.0.1:{7000 + at}", region=region)
+        for at, region in enumerate(["eu"] * size + ["us"] * size, 1)
+    ]
+    keyspace = Keyspace(
+        name="default", n=2 * size, r=size + 1, w=size + 1,
+        consistency=Consistency.LOCAL, resolve=Resolve.NEWEST,
+    )  # fmt: skip
+    return Topology.initial(
+        cluster_id=bytes(16), name="test", partition_bits=bits, members=members,
+        keyspaces=[keyspace], regions=[Region("eu", size), Region("us", size)],
+    )  # fmt: skip
+
+
+class WideCluster(Cluster):
+    """Messages between regions take time. As on real nodes, a full send queue ends its link."""
+
+    def __init__(self, topology, limits=None, *, delay_ms=40, bytes_per_s=10**9):
+        self.overflows = 0
+        self.crossed_bytes = 0
+        self._limits = limits or Limits()
+        self._delay_us, self._bytes_per_s = 1_000 * delay_ms, bytes_per_s
+        self._crossing = []
+        self._free_at = {}
+        self._order = count()
+        super().__init__(topology, self._limits)
+        self._pairs = [(a, b) for a in self.hosts for b in self.hosts if topology.is_remote(a, b)]
+        for here, there in self._pairs:
+            self.turn(here, PeerRoundTrip(there, 2 * self._delay_us))
+
+    def cut(self):
+        """Break all links between the regions."""
+        self._crossing, self._free_at = [], {}
+        for pair in self._pairs:
+            self.disconnect(*pair)
+
+    def heal(self):
+        """Restore all links between the regions."""
+        for pair in self._pairs:
+            self.connect(*pair)
+
+    def status(self, number):
+        """Return the part of a node's status that describes the regions."""
+        return RegionReport(self[number].node, {}, lambda: self.now).status()
+
+    def seconds_to_agree(self, most, *, every_tenth=lambda: None):
+        """Advance until all nodes hold the same records, and return how long that took."""
+        for tenths in range(10 * most):
+            trees = [host.replica.trees for host in self.hosts.values()]
+            partitions = range(self.topology.partitions)
+            if all(len({tree.root(at, 1) for tree in trees}) == 1 for at in partitions):
+                return tenths / 10
+            every_tenth()
+            self.advance(0.1)
+            self.sent.clear()
+        raise AssertionError(f"the replicas still differ after {most} s")
+
+    def step(self):
+        """Like `Cluster.step`, but put a message for the other region on the link."""
+        if self.scans or not self.topology.is_remote(*self.network[0][:2]):
+            super().step()
+            return
+        envelope = self.network.popleft()
+        pair, size = envelope[:2], payload(envelope.message)
+        if not self._is_linked(*pair):
+            return
+        self.crossed_bytes += size
+        free_at = max(self.now, self._free_at.get(pair, 0)) + SECOND_US * size // self._bytes_per_s
+        self._free_at[pair] = free_at
+        heapq.heappush(self._crossing, (free_at + self._delay_us, next(self._order), envelope))
+        if (free_at - self.now) * self._bytes_per_s > SECOND_US * self._limits.outbox_bytes:
+            self.overflows += 1
+            self.cut()
+            self.heal()
+
+    def deliver(self):
+        """Deliver the messages within the regions, and those that have crossed the link."""
+        super().deliver()
+        while self._crossing and self._crossing[0][0] <= self.now:
+            self.receive(*heapq.heappop(self._crossing)[2])
+            super().deliver()
+
+    def advance(self, seconds):
+        """Let time pass. Timers fire up to 5 ms late, so that they share turns."""
+        end = self.now + round(seconds * SECOND_US)
+        self.deliver()
+        while self.now < end:
+            arrives_at = self._crossing[0][0] if self._crossing else end
+            due = max(self.now + _TICK_US, min(map(self._next_wake, self.running)))
+            self.now = Instant(min(due, arrives_at, end))
+            for number in self.running:
+                if self._next_wake(number) <= self.now:
+                    self.turn(number)
+            self.deliver()
