@@ -66,6 +66,30 @@ groups:
           summary: "{{ $labels.instance }} has had undelivered hints or partitions awaiting repair for an hour"
           action: A node is probably down. `kvnode hints` shows which nodes the hints are for.
 
+      - alert: KvnodeRegionUnreachable
+        expr: max by (job, own_region, peer_region) (kvnode_region_reachable_nodes) == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Region {{ $labels.own_region }} cannot reach region {{ $labels.peer_region }}"
+          action: Restore the link or the nodes. Until then, requests that need that region fail.
+
+      - alert: KvnodeRegionLags
+        expr: max by (job, own_region, peer_region) (kvnode_region_lag_seconds) > 300
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The lag between {{ $labels.own_region }} and {{ $labels.peer_region }} is {{ $value | humanizeDuration }}"
+          action: Look for a stopped node or a saturated link. After a cut, a higher remote_exchange_keys_per_s catches up sooner.
+
+      - alert: KvnodeRegionBlocksReaping
+        expr: kvnode_region_disk_days_left < 7 and kvnode_region_blocked_tombstones > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} keeps tombstones for an unreachable region, and is full in {{ $value | humanize }} days"
+          action: Bring the region back, or enlarge the disk. docs/operate/regions.md covers a region that is permanently lost.
+
       - alert: KvnodeLosesMessages
         expr: increase(kvnode_redis_messages_dropped_total[15m]) > 0 or increase(kvnode_redis_slow_subscribers_total[15m]) > 0
         labels: {severity: ticket}

@@ -49,6 +49,7 @@ from kvnode.runtime.admin.health import Health
 from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.keyspace_usage import KeyspaceMetrics
 from kvnode.runtime.admin.metrics import Timings, node_metrics
+from kvnode.runtime.admin.regions import RegionReport
 from kvnode.runtime.admin.service import ClusterService
 from kvnode.runtime.admin.web_ui.service import PageService
 from kvnode.runtime.clients.orphaned_parts import OrphanCollector
@@ -179,6 +180,7 @@ class Server:
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set, then drain requests, sync and close the store."""
         codec = PeerCodec(self._validator, now_us)
+        self._regions = RegionReport(self.node, codec.sent_bytes, now_us)
         self._assemble(codec)
         async with asyncio.TaskGroup() as tasks:
             watch = tasks.create_task(watch_for_the_end(self._pump, self._folder))
@@ -318,6 +320,7 @@ class Server:
             self.readiness,
             self._pump,
             gate=self._gate,
+            region_status=self._regions.status,
         )
         page = PageService(self.node, self._clients, self._links, cluster, gate=self._gate)
         services = (self._clients, self._peers, cluster, page)
@@ -416,6 +419,7 @@ class Server:
         self._site.registry.register(RedisMetrics(self._redis.host))
         self._site.registry.register(JobMetrics(self.node.jobs.failures))
         self._site.registry.register(KeyspaceMetrics(self.node))
+        self._site.registry.register(self._regions)
 
     async def _become_ready(self, stop: asyncio.Event) -> None:
         self.readiness.begin("the node is connecting to its peers")

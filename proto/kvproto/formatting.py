@@ -30,6 +30,15 @@ def size(number: float) -> str:
     return f"{number:.1f} TB"
 
 
+def elapsed(seconds: float) -> str:
+    """Return a duration in the largest unit of which it has at least two: "90 s" or "3 h"."""
+    whole = max(0, int(seconds))
+    for length, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
+        if whole >= 2 * length:
+            return f"{whole // length} {unit}"
+    return f"{whole} s"
+
+
 def listed(names: Sequence[str]) -> str:
     """Join names as in "n1, n2 and n3"."""
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)

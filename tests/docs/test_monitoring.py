@@ -105,6 +105,15 @@ PLAYS = {
         [series("kvnode_background_job_failures", "0+0x60", instance="n1", task="reaping")],
         set(),
     ),
+    "a region is cut off while a disk fills": (
+        [
+            series("kvnode_region_reachable_nodes", "0+0x60", instance="n1", peer_region="us"),
+            series("kvnode_region_lag_seconds", "0+60x60", instance="n1", peer_region="us"),
+            series("kvnode_region_blocked_tombstones", "1+9x60", instance="n1"),
+            series("kvnode_region_disk_days_left", "5+0x60", instance="n1"),
+        ],
+        {"KvnodeRegionUnreachable", "KvnodeRegionLags", "KvnodeRegionBlocksReaping"},
+    ),
     "a disk is nearly full": (
         [
             series("kvnode_disk_free_bytes", "5+0x60", instance="n1"),

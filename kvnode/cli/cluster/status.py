@@ -17,7 +17,8 @@ from kvnode.cli.cluster import ring_picture, target
 from kvnode.cli.cluster.job_warnings import JobWarnings
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
-from kvproto import kv_pb2
+from kvnode.core.ring.types import DEFAULT_REGION
+from kvproto import kv_pb2, region_links
 
 STARTING_S = 10.0
 """A node that does not respond is shown as "starting" until its process is this many seconds old,
@@ -30,6 +31,7 @@ _COLUMNS = (
 """The columns of the status table. "hints" counts hints stored for other nodes, and "unproven"
 counts partitions that may lack acknowledged writes.
 """
+_LINK_COLUMNS = ("link", "reachable", "lag", "round trip", "sent")
 _STATES = {
     "down": "the node is not running; if it is on this machine, `kvnode start ID` starts it",
     "starting": "the process is running but does not respond yet",
@@ -81,7 +83,7 @@ class Node:
             if response is None
             else {peer.node: peer.state for peer in response.peers},
             "failed_jobs": None if response is None else [*map(_job_as_json, response.failed_jobs)],
-        }
+        } | (_region_as_json(response) if response and response.region else {})
 
     def as_row(self) -> list[str]:
         """Return the node's row in the status table."""
@@ -93,6 +95,14 @@ class Node:
             known = [str(response.epoch), records, terminal.size(response.bytes)]
             known += [*map(terminal.count, counts), response.version]
         return [self.id, self.address, str(self.pid or "-"), self.state, *known]
+
+
+def _region_as_json(response: kv_pb2.Status) -> dict[str, object]:
+    return {
+        "region": response.region,
+        "blocked_tombstones": response.blocked_tombstones,
+        "disk_days_left": response.disk_days_left if response.HasField("disk_days_left") else None,
+    }
 
 
 def _job_as_json(failed: kv_pb2.FailedJob) -> dict[str, object]:
@@ -112,29 +122,40 @@ def status(arguments: Arguments) -> int:
     name, nodes = _by_seeds(arguments) if arguments.seeds else _by_directory(arguments)
     nodes = mark_isolated(nodes)
     epoch = max((node.status.epoch for node in nodes if node.status), default=None)
-    moving = _transfers(nodes)
+    statuses = [node.status for node in nodes if node.status]
+    known = admin_rpc.topology(node.address for node in nodes if node.status)
+    moving = None if known is None else transfers_of(known)
+    links = region_links.summarize(statuses)
     if arguments.json:
         listed = [node.as_json() for node in nodes]
         reported = {"cluster": name, "epoch": epoch, "nodes": listed, "transfers": _counts(moving)}
-        print(json.dumps(reported, indent=2))
+        between = {"region_links": [link._asdict() for link in links]} if links else {}
+        print(json.dumps(reported | between, indent=2))
         return 0
     rows = [node.as_row() for node in nodes]
-    terminal.table(_COLUMNS, rows, right=_RIGHT, spare="epoch,pid,unproven,hints,conflicts")
+    columns, cut_off = [*_COLUMNS], set()
+    if links and known:
+        regions = {member.id: member.region or DEFAULT_REGION for member in known.members}
+        columns.append("region")
+        rows = [[*row, regions.get(row[0], "-")] for row in rows]
+        reached = {each.region for each in statuses}
+        cut_off = {node for node, region in regions.items() if region not in reached}
+    terminal.table(columns, rows, right=_RIGHT, spare="epoch,pid,unproven,hints,conflicts")
+    if links:
+        print()
+        terminal.table(_LINK_COLUMNS, [link.cells() for link in links], right="lag,sent")
+        for what, todo in region_links.problems(statuses):
+            print(f"\n{what}. {todo}")
     if terminal.is_terminal():
         up = sum(node.state == "up" for node in nodes)
         print(f"\ncluster {name}: {up} of {terminal.count(len(nodes), 'node')} up")
-        for note in notes(nodes):
+        # Whether the nodes of an unreachable region are running is unknown.
+        for note in notes([node for node in nodes if node.id not in cut_off]):
             print(note)
         if moving and not moving.is_over:
             print(f"rebalancing: {moving}")
-    JobWarnings().show(node.status for node in nodes if node.status is not None)
+    JobWarnings().show(statuses)
     return 0
-
-
-def _transfers(nodes: Sequence[Node]) -> Transfers | None:
-    """Return the partition transfers, or None if no node responds."""
-    known = admin_rpc.topology(node.address for node in nodes if node.status)
-    return None if known is None else transfers_of(known)
 
 
 def _counts(moving: Transfers | None) -> dict[str, object] | None:

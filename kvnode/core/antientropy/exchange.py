@@ -349,7 +349,9 @@ def _token(edge: bytes | None) -> int:
     return 1 << 64 if edge is None else int.from_bytes(edge[:8], "big")
 
 
-def _ranges(trees: HashTrees, view: SharedRanges, bridged: int) -> Generator[Step, Any, list[Range]]:
+def _ranges(
+    trees: HashTrees, view: SharedRanges, bridged: int
+) -> Generator[Step, Any, list[Range]]:
     """Return the key ranges whose hashes differ between the two nodes."""
     partition, least_n = view.partition, view.least_n
     theirs: Sequence[int] = yield FetchHashes(())

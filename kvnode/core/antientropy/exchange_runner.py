@@ -308,7 +308,12 @@ class ExchangeRunner:
         tally, trees = ExchangeStats(), self._holdings.trees
         rechecks = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
         conversation = exchange(
-            trees, begun.view, tally, rechecks=rechecks, is_unproven=begun.may_copy, bridged=self._bridged_leaves()
+            trees,
+            begun.view,
+            tally,
+            rechecks=rechecks,
+            is_unproven=begun.may_copy,
+            bridged=self._bridged_leaves(),
         )
         run = Run(begun, conversation, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run

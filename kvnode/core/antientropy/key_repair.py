@@ -79,7 +79,15 @@ class KeyRepairer:
         "_window",
     )  # fmt: skip
 
-    def __init__(self, here: NodeNumber, new_id: NewId, *, window: int, per_s: int, congestion: CongestionWindow | None = None) -> None:
+    def __init__(
+        self,
+        here: NodeNumber,
+        new_id: NewId,
+        *,
+        window: int,
+        per_s: int,
+        congestion: CongestionWindow | None = None,
+    ) -> None:
         """Repair at most `window` keys at a time, and start at most `per_s` repairs a second.
 
         `congestion` narrows the window further, to what the link can carry.

@@ -87,7 +87,15 @@ class Holdings(NamedTuple):
             replica.number, replica.marks, replica.node_clock, replica.proofs,
             topology=lambda: replica.topology, turn=lambda: replica.turn,
         )  # fmt: skip
-        return cls(replica.number, replica.last_own, *state, lambda: replica.topology, closer, replica.round_trips_us, RegionLag(replica.number))
+        return cls(
+            replica.number,
+            replica.last_own,
+            *state,
+            lambda: replica.topology,
+            closer,
+            replica.round_trips_us,
+            RegionLag(replica.number),
+        )
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
         """Return the keyspaces of a partition that this node and a peer both own.
@@ -261,8 +269,7 @@ class ExchangeResponder(Service):
         match request:
             case RootsRequest():
                 answers = tuple(
-                    self._compare(sender, request.id, line, tick)
-                    for line in request.lines
+                    self._compare(sender, request.id, line, tick) for line in request.lines
                 )
                 epoch = self._holdings.topology().epoch
                 response = RootsResponse(request.id, answers, not self._keeps_for(sender), epoch)

@@ -450,7 +450,9 @@ class ExchangeSchedule(Service):
         records are streamed only once.
         """
         others = self._peers if self._holdings.proofs.may_lack_most(partition) else (peer,)
-        return any(each.is_in_flight(other, partition) for other in others for each in self._runners)
+        return any(
+            each.is_in_flight(other, partition) for other in others for each in self._runners
+        )
 
     def _has_to_wait(self, peer: NodeNumber, partition: Partition) -> bool:
         """Return whether an exchange with this peer must be postponed.

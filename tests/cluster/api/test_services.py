@@ -112,7 +112,9 @@ def test_alerts_and_dashboard_use_only_metrics_that_exist(trio: Nodes) -> None:
         "kvnode_authority_seconds_left",
         "kvnode_certificate_reload_failed",
         "kvnode_certificate_seconds_left",
-    }, "only a node that uses TLS has these"
+        "kvnode_region_lag_seconds",
+        "kvnode_region_reachable_nodes",
+    }, "only a node that uses TLS, or has peers in another region, has these"
 
 
 def test_operations_metric_counts_requests(trio: Nodes, channel: grpc.Channel) -> None:

@@ -36,7 +36,7 @@ class Wire:
 class Pair:
     """Nodes 1 and 2, with their failure detectors and the network between them."""
 
-    def __init__(self, seed: int, limits: Limits | None = None) -> None:
+    def __init__(self, seed: int, limits: Limits | None = None, *, is_remote: bool = False) -> None:
         self.now_us = 1_000_000
         self.limits = limits or Limits()
         self.wires = {one: Wire(random.Random(f"{seed} from {one}")) for one in (1, 2)}
@@ -52,7 +52,7 @@ class Pair:
         self._order = itertools.count()
         self._agenda: list[tuple[int, int, Callable[[], None]]] = []
         for one in (1, 2):
-            self.detectors[one].add(3 - one, self._now)
+            self.detectors[one].add(3 - one, self._now, is_remote=is_remote)
             self.open(one)
             self._later(0, lambda one=one: self._poll(one))  # type: ignore[misc]
 

@@ -5,30 +5,27 @@ from __future__ import annotations
 import heapq
 from itertools import count
 
+from kvnode.core.keys import encode_key
 from kvnode.core.messages import Instant, PeerRoundTrip
-from kvnode.core.ring.topology import Consistency, Keyspace, Member, Region, Resolve, Topology
+from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
 from kvnode.core.settings import Limits
+from kvnode.core.versions.record import encode
 from kvnode.runtime.admin.regions import RegionReport
 from kvnode.runtime.peers.link import payload
 from tests.support.core.cluster import Cluster
-from tests.unit.core.builders import SECOND_US
+from tests.support.core.topologies import born_in_regions
+from tests.unit.core.builders import SECOND_US, record, version
 
 _TICK_US = 5_000
 
 
-def two_regions(size: int, *, bits: int = 2) -> Topology:
+def two_regions(size: int, *, partitions: int = 4) -> Topology:
     """Return the regions eu and us with `size` nodes each, and a `local` default keyspace."""
-    members = [
-        Member(number=at, id=f"n{at}", address=f"127.0.0.1:{7000 + at}", region=region)
-        for at, region in enumerate(["eu"] * size + ["us"] * size, 1)
-    ]
-    keyspace = Keyspace(
-        name="default", n=2 * size, r=size + 1, w=size + 1,
-        consistency=Consistency.LOCAL, resolve=Resolve.NEWEST,
-    )  # fmt: skip
+    keyspace = Keyspace(name="default", consistency=Consistency.LOCAL, resolve=Resolve.NEWEST)
+    small = born_in_regions(keyspace, eu=size, us=size)
     return Topology.initial(
-        cluster_id=bytes(16), name="test", partition_bits=bits, members=members,
-        keyspaces=[keyspace], regions=[Region("eu", size), Region("us", size)],
+        cluster_id=small.cluster_id, name=small.name, partitions=partitions,
+        members=small.members, keyspaces=small.keyspaces, regions=small.regions,
     )  # fmt: skip
 
 
@@ -48,16 +45,19 @@ class WideCluster(Cluster):
         for here, there in self._pairs:
             self.turn(here, PeerRoundTrip(there, 2 * self._delay_us))
 
-    def cut(self):
-        """Break all links between the regions."""
+    def cut(self, region):
+        """Break the link, and lose the messages on it."""
         self._crossing, self._free_at = [], {}
-        for pair in self._pairs:
-            self.disconnect(*pair)
+        super().cut(region)
 
-    def heal(self):
-        """Restore all links between the regions."""
-        for pair in self._pairs:
-            self.connect(*pair)
+    def fill(self, names, nodes):
+        """Store the same record on these nodes for each of the distinct numbers in `names`."""
+        for name in names:
+            key = encode_key("default", b"%d" % name)
+            data = encode(key, record(version(f"a{name + 1}", key=key)))
+            for number in nodes:
+                self[number].replica.trees.note(key, None, data)
+                self[number].stored()[key] = data
 
     def status(self, number):
         """Return the part of a node's status that describes the regions."""
@@ -90,7 +90,7 @@ class WideCluster(Cluster):
         heapq.heappush(self._crossing, (free_at + self._delay_us, next(self._order), envelope))
         if (free_at - self.now) * self._bytes_per_s > SECOND_US * self._limits.outbox_bytes:
             self.overflows += 1
-            self.cut()
+            self.cut("us")
             self.heal()
 
     def deliver(self):

@@ -19,6 +19,7 @@ from kvnode.core.ring.topology import Member
 from kvnode.core.ring.types import VACANT
 from kvnode.runtime.admin.web_ui.headroom import FULL
 from kvnode.runtime.admin.web_ui.snapshot import (
+    CUT_OFF,
     DOWN,
     SILENT,
     UNHEARD,
@@ -26,7 +27,7 @@ from kvnode.runtime.admin.web_ui.snapshot import (
     OperationRates,
 )
 from kvnode.runtime.settings.toml import is_loopback
-from kvproto import failed_jobs
+from kvproto import failed_jobs, region_links
 from kvproto.formatting import count, listed, size
 
 _FAILING = 0.01
@@ -63,6 +64,7 @@ def findings(cluster: ClusterSnapshot) -> list[Finding]:
     """Return all findings, the most urgent first."""
     checks = (
         _client_impact,
+        _regions,
         _unreachable,
         _under_replicated,
         _refusing,
@@ -139,6 +141,15 @@ _ADVICE = {
 
 
 # ---- Problems with a node ------------------------------------------------------------------------
+
+
+def _regions(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    found = [*region_links.problems([work.status for work in cluster.living.values()])]
+    if not found and (members := cluster.members_in(CUT_OFF)):
+        # The failure detectors take some seconds longer to notice a cut than this poll.
+        found = [(f"{_names_are(members)} unreachable", "Check the link between the regions.")]
+    for what, todo in found:
+        yield Finding(Urgency.SOON, what, todo)
 
 
 def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:

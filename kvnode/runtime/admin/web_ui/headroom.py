@@ -15,13 +15,14 @@ less time on each operation.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
 
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.ring.quorums import Scope, quorums
+from kvnode.core.ring.topology import Keyspace, Member, Topology
 
 FULL = 0.8
 """The highest sustainable load, as the fraction of time that a node's main thread is busy.
@@ -38,7 +39,7 @@ class Health(IntEnum):
     DEGRADED = 1
     """A replica is down, but the others still form a read quorum."""
     UNAVAILABLE = 2
-    """Fewer than r replicas are live."""
+    """Too few replicas are live for a read quorum."""
 
 
 class FailureImpact(NamedTuple):
@@ -80,7 +81,7 @@ class ReplicaOverlap:
         racks: dict[str, list[NodeNumber]] = {}
         for member in self.topology.members:
             if member.number in loads:
-                racks.setdefault(member.rack, []).append(member.number)
+                racks.setdefault(location(self.topology, member), []).append(member.number)
         impacts = [self._impact((busiest,), "", loads)]
         if len(racks) > 1:
             impacts += [self._impact(tuple(nodes), rack, loads) for rack, nodes in racks.items()]
@@ -90,11 +91,13 @@ class ReplicaOverlap:
         self, live: Collection[NodeNumber], keyspaces: Iterable[Keyspace]
     ) -> dict[tuple[NodeNumber, ...], Health]:
         """Return the health of each preference list, taking the worst among the keyspaces."""
-        quorums = {(keyspace.n, keyspace.r) for keyspace in keyspaces}
-        return {
-            row: max((_health(row[:n], r, live) for n, r in quorums), default=Health.HEALTHY)
-            for row in self.rows
-        }
+        health = dict.fromkeys(self.rows, Health.HEALTHY)
+        for row, n, spare in self._spare_replicas(live, keyspaces):
+            if spare < 0:
+                health[row] = Health.UNAVAILABLE
+            elif not all(node in live for node in row[:n]):
+                health[row] = max(health[row], Health.DEGRADED)
+        return health
 
     def partitions_by_health(
         self, live: Collection[NodeNumber], keyspaces: Iterable[Keyspace]
@@ -111,10 +114,22 @@ class ReplicaOverlap:
 
     def tolerates_any_failure(self, live: Collection[NodeNumber]) -> bool:
         """Return whether every partition keeps a read quorum, whichever live node fails next."""
-        quorums = {(keyspace.n, keyspace.r) for keyspace in self.topology.keyspaces}
-        return all(
-            sum(node in live for node in row[:n]) > r for row in self.rows for n, r in quorums
-        )
+        return all(spare > 0 for _, _, spare in self._spare_replicas(live, self.topology.keyspaces))
+
+    def _spare_replicas(
+        self, live: Collection[NodeNumber], keyspaces: Iterable[Keyspace]
+    ) -> Iterator[tuple[tuple[NodeNumber, ...], int, int]]:
+        """For each read quorum, yield its list, n, and the live replicas beyond those it needs.
+
+        A region without a live node receives no requests, so its own quorums are left out.
+        """
+        topology = self.topology
+        regions = {each.region for each in topology.members if each.number in live} or {""}
+        reads = {(k.n, k.r, Scope(region, k.consistency)) for k in keyspaces for region in regions}
+        for n, r, scope in reads:
+            for row in self.rows:
+                for quorum in quorums(topology, row[:n], scope, r):
+                    yield row, n, quorum.count(live) - quorum.needed
 
     def _impact(
         self, dead: tuple[NodeNumber, ...], rack: str, loads: Mapping[NodeNumber, float]
@@ -132,19 +147,19 @@ class ReplicaOverlap:
         return FailureImpact(dead, rack, after[busiest], busiest, self.unavailable(left))
 
     def _shares(self, failed: NodeNumber, left: Collection[NodeNumber]) -> Mapping[NodeNumber, int]:
-        """Count the partitions that each remaining node shares with the failed node."""
+        """Count the partitions that the failed node shares with each other node of its region."""
         shares = Counter[NodeNumber]()
         for row, count in self.rows.items():
             if failed in row:
                 for number in row:
-                    if number in left:
+                    if number in left and not self.topology.is_remote(failed, number):
                         shares[number] += count
         # If no remaining node shares a partition with the failed one, spread its load evenly.
         return shares or dict.fromkeys(left, 1)
 
 
-def _health(replicas: tuple[NodeNumber, ...], r: int, live: Collection[NodeNumber]) -> Health:
-    up = sum(node in live for node in replicas)
-    if up < r:
-        return Health.UNAVAILABLE
-    return Health.HEALTHY if up == len(replicas) else Health.DEGRADED
+def location(topology: Topology, member: Member) -> str:
+    """Return a member's rack, preceded by its region if there are several: "eu/a", or only "eu"."""
+    if not topology.is_multi_region:
+        return member.rack
+    return f"{member.region}/{member.rack}" if member.rack else member.region

@@ -26,7 +26,7 @@ from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.topology import Keyspace, Member, Topology
 from kvnode.runtime.admin.web_ui.event_log import merge_events
 from kvnode.runtime.admin.web_ui.findings import findings, headline
-from kvnode.runtime.admin.web_ui.headroom import FailureImpact, Health, ReplicaOverlap
+from kvnode.runtime.admin.web_ui.headroom import FailureImpact, Health, ReplicaOverlap, location
 from kvnode.runtime.admin.web_ui.key_text import escape
 from kvnode.runtime.admin.web_ui.snapshot import (
     DOWN,
@@ -38,7 +38,8 @@ from kvnode.runtime.admin.web_ui.snapshot import (
 from kvnode.runtime.admin.web_ui.timeline import HOUR_STEP_S, chart
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.settings.toml import http_address
-from kvproto import kv_pb2, page_pb2
+from kvproto import kv_pb2, page_pb2, region_links
+from kvproto.formatting import elapsed
 from kvproto.status import Code, StreamEnded
 from kvproto.stream import call_unary
 from kvproto.tls import TLS
@@ -103,17 +104,19 @@ class Overview:
     async def _poll(self, member: Member) -> page_pb2.Work | str:
         address = self._address_of(member)
         tls = None if self._tls is None else self._tls.of_node(member.id)
+        # Connecting to another region, the TLS handshake and the call each take round trips.
+        timeout_s = _POLL_TIMEOUT_S + 4e-6 * self._node.replica.round_trips_us.get(member.number, 0)
         try:
             try:
                 path = "/kvnode.v1.Page/GetWork"
-                data = await call_unary(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
+                data = await call_unary(address, path, b"", timeout_s=timeout_s, tls=tls)
                 work = page_pb2.Work.FromString(data)
             except StreamEnded as ended:
                 if ended.status.code is not Code.UNIMPLEMENTED:
                     raise
                 # A node of version 0.1 reports its status, but not its activity.
                 path = "/kvnode.v1.Cluster/GetStatus"
-                data = await call_unary(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
+                data = await call_unary(address, path, b"", timeout_s=timeout_s, tls=tls)
                 work = page_pb2.Work(status=kv_pb2.Status.FromString(data))
         except StreamEnded as ended:
             return DOWN if ended.status.code is Code.UNAVAILABLE else SILENT
@@ -149,6 +152,8 @@ def to_json(cluster: ClusterSnapshot, own: NodeNumber, known_epoch: int = -1) ->
         "keyspaces": _keyspaces(cluster),
         "storage": _storage(cluster),
     }
+    if links := region_links.summarize(work.status for work in cluster.living.values()):
+        document["region_links"] = [link.cells() for link in links]
     if known_epoch != topology.epoch:
         document["ring"] = _ring(topology)
     return document
@@ -205,7 +210,7 @@ def _node(cluster: ClusterSnapshot, member: Member) -> Json:
         "id": member.id,
         "address": member.address,
         "page": http_address(member.address),
-        "rack": member.rack,
+        "rack": location(cluster.topology, member),
         "state": cluster.states[member.number],
         "offline": member.number not in cluster.online,
         "share": round(held / cluster.topology.partitions, 3),
@@ -238,8 +243,8 @@ def _partitions(cluster: ClusterSnapshot, keyspaces: Iterable[Keyspace]) -> Json
 
 
 def _keyspaces(cluster: ClusterSnapshot) -> list[Json]:
-    """Describe the keyspaces. Those with the same n and r have the same health."""
-    by_quorum = {(each.n, each.r): each for each in cluster.topology.keyspaces}
+    """Describe the keyspaces. Those with the same n, r and level have the same health."""
+    by_quorum = {(each.n, each.r, each.consistency): each for each in cluster.topology.keyspaces}
     partitions = {quorum: _partitions(cluster, [each]) for quorum, each in by_quorum.items()}
     usage = cluster_usage(node_usage(work.status) for work in cluster.living.values())
     return [
@@ -257,8 +262,9 @@ def _keyspaces(cluster: ClusterSnapshot) -> list[Json]:
             "max_bytes": each.max_bytes,
             "evict": each.evict.value,
             "usage": usage.get(each.name),
-            "partitions": partitions[each.n, each.r],
+            "partitions": partitions[each.n, each.r, each.consistency],
         }
+        | ({"consistency": each.consistency.value} if cluster.topology.is_multi_region else {})
         for each in cluster.topology.keyspaces
     ]
 
@@ -297,7 +303,7 @@ def _background_tasks(cluster: ClusterSnapshot) -> list[Json]:
     hints = sum(status.pending_hints for status in statuses)
     now_ms = wall_ms()
     hint_lines = [
-        f"{count:,} for {owner}, the oldest written {_ago(now_ms - oldest_ms)} ago"
+        f"{count:,} for {owner}, the oldest written {elapsed((now_ms - oldest_ms) / 1_000)} ago"
         for owner, count, oldest_ms in pending_hints(cluster)
     ]
     return [
@@ -315,14 +321,6 @@ def _background_tasks(cluster: ClusterSnapshot) -> list[Json]:
 
 def _task(what: str, count: int, lines: list[str]) -> Json:
     return {"what": what, "count": count, "lines": lines}
-
-
-def _ago(ms: int) -> str:
-    seconds = max(0, ms) // 1_000
-    for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
-        if seconds >= 2 * size:
-            return f"{seconds // size} {unit}"
-    return f"{seconds} s"
 
 
 def _keys(cluster: ClusterSnapshot) -> list[Json]:

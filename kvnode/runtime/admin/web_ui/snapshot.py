@@ -19,6 +19,8 @@ DOWN, SILENT, UNHEARD = "down", "silent", "unheard"
 DOWN: the connection failed. SILENT: the node did not respond in time. UNHEARD: the node reports
 that it is up, but all of its peers consider it down.
 """
+CUT_OFF = "cut_off"
+"""The state of the nodes in a region of which none responds. They may well be running."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,10 @@ class ClusterSnapshot:
             state = response if isinstance(response, str) else response.status.state
             is_isolated = state == "up" and len(opinions) > 1 and set(opinions) == {"down"}
             states[member.number] = UNHEARD if is_isolated else state
+        if self.topology.is_multi_region:
+            regions = self.topology.region_of
+            reached = {regions.get(number) for number in self.living}
+            states |= {number: CUT_OFF for number in states if regions[number] not in reached}
         return states
 
     def members_in(self, *states: str) -> list[Member]:
@@ -70,7 +76,7 @@ class ClusterSnapshot:
 
         The peer that lost it last knows best. Peers that started later know only a lower bound.
         """
-        if self.states[number] not in (DOWN, SILENT, UNHEARD):
+        if self.states[number] not in (DOWN, SILENT, UNHEARD, CUT_OFF):
             return None
         reports = [
             each for work in self.living.values() for each in work.outages if each.node == number
@@ -98,7 +104,7 @@ class ClusterSnapshot:
     @cached_property
     def offline(self) -> list[Member]:
         """The members that cannot act as replicas now."""
-        return self.members_in(DOWN, SILENT, UNHEARD, "starting")
+        return self.members_in(DOWN, SILENT, UNHEARD, CUT_OFF, "starting")
 
     @cached_property
     def online(self) -> set[NodeNumber]:

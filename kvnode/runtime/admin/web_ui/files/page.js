@@ -157,6 +157,7 @@ const NODE_STATES = {
   refusing: ["Rejecting requests", "bad"],
   down: ["Down", "bad"],
   silent: ["Not responding", "bad"],
+  cut_off: ["Unreachable", "bad"],
   unheard: ["Isolated", "bad"],
 };
 
@@ -200,6 +201,12 @@ function renderNodes(nodes) {
   });
 }
 
+function renderRegions(links) {
+  byId("regions").hidden = !links.length;
+  setText(byId("location"), links.length ? "Region/rack" : "Rack");
+  renderTable("region-links", links, { keyOf: ([name]) => name, cells: ([, ...cells]) => cells });
+}
+
 function renderKeyspaces(keyspaces) {
   function statusOf({ partitions: { unavailable, degraded } }) {
     if (unavailable) return [`${plural(unavailable, "partition")} unavailable`, "bad"];
@@ -210,7 +217,7 @@ function renderKeyspaces(keyspaces) {
     cells: (keyspace) => [
       statusOf(keyspace)[0],
       String(keyspace.n),
-      `${keyspace.r} / ${keyspace.w}`,
+      keyspace.consistency ?? `${keyspace.r} / ${keyspace.w}`,
       keyspace.sloppy ? "sloppy" : "strict",
       keyspace.resolve,
       keyspace.durability,
@@ -288,10 +295,10 @@ function renderEvents(events) {
   });
 }
 
-function renderHeadroom({ headroom, nodes, partitions }) {
+function renderHeadroom({ headroom, nodes, partitions, region_links: links }) {
   const scenarios = headroom.map((impact) => ({
     ...impact,
-    label: impact.rack ? `If rack ${impact.rack} fails` : `If ${impact.nodes[0]} fails`,
+    label: impact.rack ? `If ${links ? "" : "rack "}${impact.rack} fails` : `If ${impact.nodes[0]} fails`,
   }));
   // The first scenario is the failure of the node that is busiest now.
   const busiest = nodes.find((node) => node.id === headroom[0]?.nodes[0]);
@@ -459,6 +466,7 @@ function render(response) {
   setText(byId("freshness"), "Live");
   renderStatus(cluster);
   renderSummary(cluster);
+  renderRegions(cluster.region_links ?? []);
   renderNodes(cluster.nodes);
   renderKeyspaces(cluster.keyspaces);
   renderSizeLimits(cluster.keyspaces.filter((keyspace) => keyspace.usage));
