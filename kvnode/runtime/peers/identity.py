@@ -287,6 +287,8 @@ class NodeIdentity:
 
     def _needs_v0_4(self, peer: str) -> str | None:
         """Return why a peer of an earlier version than 0.4.0 is turned away, or None."""
+        if self.topology.regions:
+            return self._too_old(peer, "which has regions", "0.4.0")
         if (setting := self.topology.v0_4_setting) is None:
             return None
         return self._too_old(peer, f"in which a keyspace has {setting}", "0.4.0")

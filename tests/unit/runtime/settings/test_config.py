@@ -154,8 +154,10 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ),
         (
             "[zzz]\n",
-            '10: top level: unknown key "zzz": valid keys are '
-            "cluster, region, node, keyspace, limits",
+            (
+                '10: top level: unknown key "zzz": valid keys are '
+                "cluster, region, node, keyspace, limits"
+            ),
         ),
         (
             "[limits]\ntimeout = 3\n",
