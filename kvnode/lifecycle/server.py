@@ -132,6 +132,7 @@ class Server:
             cluster_key=cluster_key.key,
             now_us=now_us,
             peer_levels=node.peer_levels,
+            number=node.replica.number,
         )
 
     @classmethod

@@ -30,7 +30,7 @@ from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.apply import Attempt, apply_batch
 from kvnode.core.conditional.failures import failure_of
 from kvnode.core.conditional.queues import Environment, KeyQueues, Reason
-from kvnode.core.conditional.quorums import Quorum, quorums_of
+from kvnode.core.conditional.quorums import quorums_of
 from kvnode.core.conditional.register import (
     current_version,
     propose,
@@ -65,6 +65,7 @@ from kvnode.core.messages import (
 from kvnode.core.replica.paxos_marks import Marks
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.sibling_limit import log_losers
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context

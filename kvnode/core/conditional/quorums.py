@@ -10,24 +10,10 @@ keyspace's n, r or w changes, ACCEPT needs a quorum of both the old and the new 
 
 from __future__ import annotations
 
-from collections.abc import Container
-from typing import NamedTuple
-
 from kvnode.core.keys import Partition
-from kvnode.core.messages import NodeNumber
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology
 from kvnode.core.ring.types import VACANT, PreferenceList
-
-
-class Quorum(NamedTuple):
-    """Some replicas, and how many of them must agree."""
-
-    nodes: tuple[NodeNumber, ...]
-    size: int
-
-    def count(self, nodes: Container[NodeNumber]) -> int:
-        """Return how many of this quorum's replicas are among `nodes`."""
-        return sum([node in nodes for node in self.nodes])
 
 
 def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> tuple[Quorum, ...]:

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from kvnode.core.conditional.apply import Attempt
-from kvnode.core.conditional.quorums import Quorum
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import ClientWrite, Instant, NodeNumber, Status
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.core.versions.paxos_note import NO_BALLOT, Ballot
 from kvnode.core.versions.record import Encoded
@@ -108,7 +108,7 @@ class Round:
 
     def is_met_by(self, nodes: dict[NodeNumber, Encoded] | list[NodeNumber]) -> bool:
         """Return whether these replicas include every quorum that the current phase needs."""
-        return all(quorum.count(nodes) >= quorum.size for quorum in self.needed)
+        return all(quorum.count(nodes) >= quorum.needed for quorum in self.needed)
 
     def drop_answered(self) -> None:
         """Remove the operations that have timed out.

@@ -17,7 +17,6 @@ from typing import TypeVar
 
 from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.proposer import KeyProposer
-from kvnode.core.conditional.quorums import Quorum, quorums_of
 from kvnode.core.conditional.round import Phase
 from kvnode.core.constants import METADATA_ONLY_BYTES
 from kvnode.core.handoff.fallback import Fallback
@@ -53,19 +52,22 @@ from kvnode.core.quorum.strict_read import (
     StrictRead,
     put_first,
     source_quorums,
+    strict_quorums,
 )
 from kvnode.core.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.quorums import Quorum, Scope
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import at_common_instant, earliest
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
+from kvproto.formatting import listed
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
-_QuorumCache = dict[tuple[Partition, str, int], tuple[Quorum, ...]]
+_QuorumCache = dict[tuple[Partition, str, int, Scope | None], tuple[Quorum, ...]]
 _GENERAL_READS = (ReadOp, StrictRead)
 
 
@@ -104,7 +106,7 @@ class Coordinator:
         self._hedging = Hedging(limits)
         self._own_reads: list[ReplicaRead] = []
         self._quorums: tuple[Topology, _QuorumCache] = replica.topology, {}
-        """The quorums of strict reads in one topology, by partition, keyspace and generation."""
+        """The quorums of strict reads in one topology, by partition, generation and scope."""
         self.usage = self._ops.usage
         self.direct = DirectReader(self._ops, replica, cluster_key)
 
@@ -169,7 +171,10 @@ class Coordinator:
 
     def may_be_fallback(self, key: StorageKey, n: int) -> bool:
         """Return whether this node may have to coordinate a write of the key as a fallback node."""
-        return not any(map(self._ops.is_healthy, self._ops.holders(key, n)))
+        ops = self._ops
+        return not any(
+            map(ops.is_healthy, ops.neighbors(self._replica.number, ops.holders(key, n)))
+        )
 
     def key_awaiting(self, reply: ReplicaReadReply) -> StorageKey | None:
         """If this reply belongs to a read or a PREPARE that precedes a write on this replica,
@@ -245,8 +250,10 @@ class Coordinator:
                 ops.answer(origin, refusal)
                 continue
             partition, keyspace = replica.trees.partition_of(request.key), request.keyspace
-            if (name := (partition, keyspace.name, keyspace.generation)) not in quorums:
-                quorums[name] = quorums_of(topology, partition, keyspace)
+            if (
+                name := (partition, keyspace.name, keyspace.generation, request.scope)
+            ) not in quorums:
+                quorums[name] = strict_quorums(topology, partition, keyspace, request.scope)
             self._start_strict(origin, get, request, quorums[name])
 
     def on_writes(self, origin: int, writes: Sequence[ClientWrite]) -> None:
@@ -261,16 +268,27 @@ class Coordinator:
         """Start a quorum read for a background job, which receives the merged record."""
         self._start_read(0, request, then)
 
-    def _start_read(self, origin: int, request: ClientGet, then: Then | None) -> None:
+    def _start_read(
+        self, origin: int, request: ClientGet, then: Then | None, remote: Sequence[NodeNumber] = ()
+    ) -> None:
         """Start a quorum read. Its result goes to the callback `then` if there is one, and
-        otherwise to the client session `origin`.
+        otherwise to the client session `origin`. For `remote`, see `ReadOp.remote`.
         """
         ops, request = self._ops, self._ops.with_current_keyspace(request)
-        owners, n = ops.owners(request.key, request.keyspace.n), request.keyspace.copies
-        is_moving = self._replica.topology.transfers or n > len(owners)
+        regions: Sequence[Quorum] = ()
+        if request.scope is None:
+            owners, n = ops.owners(request.key, request.keyspace.n), request.keyspace.copies
+            is_moving = self._replica.topology.transfers or n > len(owners)
+            holders = ops.holders(request.key, n) if is_moving else owners
+        else:
+            _, _, owners, r, regions, holders = ops.read_route(request, request.scope)
+            request, is_moving = request._replace(r=r), holders != owners
         reachable = ops.nearest(owners)
+        if regions:
+            reachable = _majorities_first(reachable, regions)
         self._hedging.earn()
-        is_calm = not is_moving and not ops.suspects and len(reachable) >= request.r
+        has_suspects = ops.suspects and ops.has_suspects_near(owners)
+        is_calm = not (is_moving or regions or has_suspects) and len(reachable) >= request.r
         if is_calm and then is None and self.direct.has_met and may_be_optimistic(request):
             self._start_optimistic(OptimisticRead, origin, request, owners, reachable)
             return
@@ -284,9 +302,10 @@ class Coordinator:
             limits=self._limits,
             own=self._replica.number,
             epoch=ops.epoch,
-            holders=ops.holders(request.key, n) if is_moving else owners,
+            holders=(*holders, *remote),
         )
-        op.then = then
+        op.then, op.regions, op.remote = then, regions, remote
+        op.round_trip_us = ops.round_trip_us(op.holders)
         ops.table[op.id] = op
         op.start(self)
 
@@ -296,9 +315,13 @@ class Coordinator:
         ops, ((owners, r), *further) = self._ops, quorums
         if r and r != request.r:  # A partition without replicas keeps an r that cannot be met.
             request = request._replace(r=r)
-        holders = ops.holders(request.key, request.keyspace.copies) if further else owners
+        holders = owners
+        if further:
+            every = ops.holders(request.key, request.keyspace.copies)
+            holders = tuple([n for n in every if any(n in each.nodes for each in quorums)])
         reachable = ops.nearest(owners)
-        is_calm = not further and not ops.suspects and len(reachable) >= request.r
+        has_suspects = ops.suspects and ops.has_suspects_near(owners)
+        is_calm = not further and not has_suspects and len(reachable) >= request.r
         further += source_quorums(get, holders)
         self._hedging.earn()
         if is_calm and self.direct.has_met and put_first(reachable, further, r):
@@ -311,6 +334,8 @@ class Coordinator:
             holders=holders,
         )  # fmt: skip
         op.require(get, further)
+        op.regions = ops.read_route(request, request.scope).regions if request.scope else ()
+        op.round_trip_us = ops.round_trip_us(holders)
         ops.table[op.id] = op
         op.start(self)
 
@@ -323,7 +348,10 @@ class Coordinator:
         reachable: list[NodeNumber],
     ) -> _Optimistic:
         ops, now, op_id = self._ops, self._ops.now, self._ops.take_id()
-        hedge_at = Instant(min(now + self._hedging.hedge_delay_us(owners), request.deadline_us))
+        delay_us = self._hedging.hedge_delay_us(owners)
+        if self._replica.round_trips_us:
+            delay_us += ops.round_trip_us(owners)
+        hedge_at = Instant(min(now + delay_us, request.deadline_us))
         epoch = self._replica.topology.epoch
         op = kind(op_id, request, origin, owners, reachable, epoch, now, hedge_at)
         ops.table[op_id] = op
@@ -336,6 +364,7 @@ class Coordinator:
         """Return a read in its general form, which replaces an optimistic one in the table."""
         if isinstance(op, OptimisticRead):
             op = self._ops.table[op.id] = op.expanded(self._limits, self._replica.number)
+            op.round_trip_us = self._ops.round_trip_us(op.holders)
         return op
 
     def _each(self) -> list[tuple[int, ReadOp | WriteOp | ForwardOp]]:
@@ -545,7 +574,12 @@ class Coordinator:
         """Return the fallback nodes that may replace unreachable replicas."""
         if not op.request.keyspace.sloppy:
             return ()
-        return self._ops.fallbacks(op.request.key, op.holders)[: len(op.owners)]
+        ops = self._ops
+        spare = ops.fallbacks(op.request.key, [n for n in op.holders if n not in op.remote])
+        # Each region offers as many fallback nodes as it has owners.
+        return [
+            n for n in spare if n in ops.neighbors(n, spare)[: len(ops.neighbors(n, op.owners))]
+        ]
 
     def others(self, op: ReadOp) -> Sequence[NodeNumber]:
         """Return the reachable replicas that do not count towards r, such as those that are still
@@ -590,10 +624,25 @@ class Coordinator:
             self.usage.on_read(op.origin, op.request, is_hit=result.value is not None)
 
     def fail(self, op: ReadOp, failure: Failure) -> None:
-        """Remove a failed read, and report the failure to the client or to the read's callback."""
-        del self._ops.table[op.id]
+        """Remove a failed read, and report the failure to the client or to the read's callback.
+
+        A `local` read whose region is behind its session first tries the other regions.
+        """
+        ops, request = self._ops, op.request
+        del ops.table[op.id]
+        if op.is_behind_session and self._replica.topology.is_multi_region:
+            holders = ops.holders(request.key, request.keyspace.copies)
+            remote = [node for node in holders if node not in op.holders]
+            if not op.remote and ops.nearest(remote) and ops.now < request.deadline_us:
+                self._start_read(op.origin, op.wanted, op.then, remote)
+                return
+            region_of = self._replica.topology.region_of
+            if absent := sorted({region_of[n] for n in holders if n not in op.replies.answered}):
+                names = listed([f"region {name}" for name in absent])
+                text = f"{failure.message}; replicas in {names} did not respond"
+                failure = failure._replace(message=text)
         if op.then is None:
-            self._ops.answer(op.origin, failure)
+            ops.answer(op.origin, failure)
         else:
             op.then(None, False)
 
@@ -624,3 +673,11 @@ class Coordinator:
         if not isinstance(op, ReadOp) or len(op.owners) < 2:
             return False
         return op.request.r + op.request.keyspace.w > len(op.owners)
+
+
+def _majorities_first(nearest: list[NodeNumber], regions: Sequence[Quorum]) -> list[NodeNumber]:
+    """Return the nodes with the nearest majority of every region at the front."""
+    first: list[NodeNumber] = []
+    for nodes, needed in regions:
+        first += [node for node in nearest if node in nodes][:needed]
+    return sorted(nearest, key=lambda node: node not in first)

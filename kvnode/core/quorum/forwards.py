@@ -137,7 +137,7 @@ class Forwards:
         request, ops = op.request, self._ops
         if type(request.operation) is Conditional:
             return False
-        holders = ops.holders(request.key, request.keyspace.copies)
+        holders = ops.route(request).counted
         candidates = ops.nearest_holders(request, holders)
         if request.keyspace.sloppy:
             candidates += ops.fallbacks(request.key, holders)

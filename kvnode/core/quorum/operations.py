@@ -34,10 +34,11 @@ from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.usage import Usage
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import JointQuorum, WriteQuorum, lacking
+from kvnode.core.quorum.write_quorums import JointQuorum, is_counted, lacking
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
-from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.ring.quorums import Quorum, Scope, read_quorums, write_quorums
+from kvnode.core.ring.topology import Consistency, Keyspace, Topology
 from kvnode.core.timer_wheel import TimerWheel, at_common_instant
 from kvproto.formatting import listed
 
@@ -48,39 +49,56 @@ OPERATION_ID_MAX = (1 << 62) - 1
 """The highest id of a client's operation. Higher ids belong to background jobs."""
 _LAP_US = 1_000_000
 _ROUTES_MAX = 16_384
-"""The cache, which has a route for each partition, keyspace and w, is emptied at this size."""
+"""A cache of routes is emptied at this size."""
 
 
 class Route(NamedTuple):
-    """The replicas and quorums for writes that have the same partition, keyspace and w."""
+    """The replicas and quorums for writes that have the same partition, keyspace, w and scope."""
 
     topology: Topology
     keyspace: Keyspace
     holders: tuple[NodeNumber, ...]
     """The partition's replicas, including those that are still receiving its data."""
+    counted: tuple[NodeNumber, ...]
+    """The replicas in `holders` that are part of a quorum. The write never waits for the others."""
     joint: JointQuorum
     is_holder: bool
     """Whether this node is one of `holders`."""
     peers: frozenset[NodeNumber]
-    """The replicas in `holders` other than this node."""
+    """The replicas in `counted` other than this node."""
     can_meet_w: bool
     """Whether the partition has enough replicas to meet the write quorum."""
     batch: Hashable
     """A grouping key. Writes whose routes have equal keys can be replicated in one batch."""
 
 
+class ReadRoute(NamedTuple):
+    """The replicas and quorums for reads that have the same partition, keyspace and scope."""
+
+    topology: Topology
+    keyspace: Keyspace
+    owners: tuple[NodeNumber, ...]
+    """The replicas that count towards `r`."""
+    r: int
+    regions: Sequence[Quorum]
+    """At the level `each`, the majority of every region."""
+    holders: tuple[NodeNumber, ...]
+    """The owners and the pending replicas. At the level `local`, none of them is remote."""
+
+
 class Operations:
     """The operations in flight on one node."""
 
     __slots__ = (
-        "_next_id", "_ownership", "_replica", "_routes", "clock_is_off", "now", "out", "reachable",
-        "suspects", "table", "usage", "wall_ms", "wheel",
+        "_next_id", "_ownership", "_read_routes", "_replica", "_routes", "clock_is_off", "now",
+        "out", "reachable", "suspects", "table", "usage", "wall_ms", "wheel",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, *, first_id: int) -> None:
         self._replica = replica
         self._ownership = OwnershipEpochs(replica.topology)
-        self._routes: dict[tuple[int, str, int], Route] = {}
+        self._routes: dict[tuple[int, str, int, Scope | None], Route] = {}
+        self._read_routes: dict[tuple[int, str, Scope], ReadRoute] = {}
         self._next_id = first_id
         self.table: dict[int, InFlight] = {}
         """The operations by id. A batch of writes is listed under the id of each write."""
@@ -168,7 +186,8 @@ class Operations:
         respond.
         """
         if op.late_until_us <= self.now:
-            op.late_until_us = until = Instant(self.now + 1_000 * SILENT_MS)
+            wait_us = 1_000 * SILENT_MS + self.round_trip_us(self.route(op.request).counted)
+            op.late_until_us = until = Instant(self.now + wait_us)
             self.wheel.add(until, op_id)
 
     # ---- results -------------------------------------------------------------------------
@@ -206,6 +225,7 @@ class Operations:
         """Switch to the local replica's new topology, and discard the cached routes."""
         self._ownership.follow(self._replica.topology)
         self._routes.clear()
+        self._read_routes.clear()
 
     def owners(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
         """Return the key's n current replicas, without any that are still receiving its
@@ -228,35 +248,48 @@ class Operations:
         """
         topology, keyspace = self._replica.topology, write.keyspace
         partition = int.from_bytes(write.key[:8]) >> 64 - topology.partition_bits
-        route = self._routes.get((partition, keyspace.name, write.w))
+        route = self._routes.get(name := (partition, keyspace.name, write.w, write.scope))
         if route is None or route.topology is not topology or route.keyspace is not keyspace:
             if len(self._routes) >= _ROUTES_MAX:
                 self._routes.clear()
             holders = self.holders(write.key, keyspace.copies)
-            joint = self._joint_quorum(Partition(partition), keyspace, write.w)
-            peers = frozenset(holders) - {self._replica.number}
-            route = self._routes[partition, keyspace.name, write.w] = Route(
-                topology, keyspace, holders, joint, is_holder=len(peers) < len(holders),
-                peers=peers, can_meet_w=not lacking(joint, holders, write.w),
-                batch=(peers, joint, write.w),
+            joint = self._joint_quorum(Partition(partition), write)
+            counted = tuple([node for node in holders if is_counted(joint, node)])
+            number = self._replica.number
+            route = self._routes[name] = Route(
+                topology, keyspace, holders, counted, joint, is_holder=number in holders,
+                peers=frozenset(counted) - {number},
+                can_meet_w=not lacking(joint, holders, write.w),
+                batch=(frozenset(holders), joint, write.w),
             )  # fmt: skip
         return route
 
-    def _joint_quorum(self, partition: Partition, keyspace: Keyspace, w: int) -> JointQuorum:
-        """Return all quorums that a write must meet while its partition moves or its keyspace's n
-        or w changes, and otherwise an empty tuple.
-
-        The quorum of the replicas that reads use comes first.
-        """
-        topology = self._replica.topology
-        transfer, sizes = topology.transfer(partition), [(keyspace.n, w)]
-        if transfer is None and keyspace.other is None:
+    def _joint_quorum(self, partition: Partition, write: ClientWrite) -> JointQuorum:
+        """Return the quorums of a write, or an empty tuple if any w replicas are enough."""
+        topology, keyspace = self._replica.topology, write.keyspace
+        if write.scope is not None:
+            # Sorting lets partitions that have the same replicas share a batch.
+            joint = write_quorums(topology, partition, keyspace, write.scope)
+            return tuple(Quorum(tuple(sorted(nodes)), needed) for nodes, needed in joint)
+        if topology.transfer(partition) is None and keyspace.other is None:
             return ()
-        if keyspace.other is not None:
-            other_n, _, other_w = keyspace.other
-            sizes.append((other_n, other_w if w >= keyspace.w else min(other_w, w)))
-        lists = [topology.owner_numbers[partition], *([transfer.owners] if transfer else ())]
-        return tuple(WriteQuorum(nodes[:n], needed) for nodes in lists for n, needed in sizes)
+        return write_quorums(topology, partition, keyspace, Scope("", Consistency.GLOBAL, write.w))
+
+    def read_route(self, get: ClientGet, scope: Scope) -> ReadRoute:
+        """Return the replicas and quorums for a read that has a scope. They are cached."""
+        topology, keyspace = self._replica.topology, get.keyspace
+        partition = int.from_bytes(get.key[:8]) >> 64 - topology.partition_bits
+        route = self._read_routes.get(name := (partition, keyspace.name, scope))
+        if route is None or route.topology is not topology or route.keyspace is not keyspace:
+            if len(self._read_routes) >= _ROUTES_MAX:
+                self._read_routes.clear()
+            (owners, r), *regions = read_quorums(topology, partition, keyspace, scope)
+            holders = topology.holders(partition, keyspace.copies)
+            if owners != topology.current_replicas(partition, keyspace.n):
+                holders = tuple(self.within(scope.region, holders))
+            route = ReadRoute(topology, keyspace, owners, r, regions, holders)
+            self._read_routes[name] = route
+        return route
 
     def with_current_keyspace(self, request: _Request) -> _Request:
         """Return the request updated to its keyspace's current n, r and w, which may have just
@@ -302,15 +335,40 @@ class Operations:
         """Return whether a node supports all the write operations that this one does."""
         return self._replica.peer_levels.supports(node, FeatureLevel.ALL_WRITE_OPERATIONS)
 
+    def within(self, region: str | None, nodes: Iterable[NodeNumber]) -> list[NodeNumber]:
+        """Return those of the nodes that are in a region."""
+        region_of = self._replica.topology.region_of
+        return [node for node in nodes if region_of.get(node) == region]
+
+    def neighbors(self, node: NodeNumber, nodes: Sequence[NodeNumber]) -> Sequence[NodeNumber]:
+        """Return those of the nodes that are in the same region as `node`."""
+        topology = self._replica.topology
+        if not topology.is_multi_region:
+            return nodes
+        return self.within(topology.region_of.get(node), nodes)
+
+    def has_suspects_near(self, nodes: Sequence[NodeNumber]) -> bool:
+        """Return whether any node is suspected in the regions of these nodes."""
+        return any(self.neighbors(suspect, nodes) for suspect in self.suspects)
+
+    def round_trip_us(self, nodes: Iterable[NodeNumber]) -> int:
+        """Return the longest round trip to those of the nodes that are remote, or 0."""
+        known = self._replica.round_trips_us
+        return max([known.get(node, 0) for node in nodes], default=0) if known else 0
+
     def nearest(self, owners: Sequence[NodeNumber]) -> list[NodeNumber]:
         """Return the reachable replicas: first this node, then healthy nodes, then suspected ones.
 
-        Among equals, nodes that already have messages in the outbox come first, because an extra
-        network frame costs more than an extra request in a frame.
+        Nearer regions come first. Among equals, so do nodes that already have messages in the
+        outbox, because an extra network frame costs more than an extra request in a frame.
         """
         near = [node for node in owners if node in self.reachable]
         if self.out.peers:
             near.sort(key=self.out.peers.__contains__, reverse=True)
+        if (topology := self._replica.topology).is_multi_region:
+            own, trips = self._replica.number, self._replica.round_trips_us
+            if len(self.neighbors(own, near)) < len(near):
+                near.sort(key=lambda node: (topology.is_remote(own, node), trips.get(node, 0)))
         if self.suspects:
             near.sort(key=self.suspects.__contains__)
         if self._replica.number in owners:
@@ -332,11 +390,17 @@ class Operations:
         return near
 
     def fallbacks(self, key: StorageKey, holders: Sequence[NodeNumber]) -> list[NodeNumber]:
-        """Return the healthy nodes that do not replicate the key, in the order of the ring."""
+        """Return the healthy nodes that do not replicate the key, in the order of the ring.
+
+        Hints never cross regions, so only the regions of `holders` are searched.
+        """
         topology = self._replica.topology
         partition = partition_of_key(key, topology.partition_bits)
+        regions = {*map(topology.region_of.get, holders)}
         return [
             member.number
             for member in topology.preference(partition)
-            if member.number not in holders and self.is_healthy(member.number)
+            if member.region in regions
+            and member.number not in holders
+            and self.is_healthy(member.number)
         ]

@@ -12,10 +12,13 @@ In a keyspace with sloppy quorums, fallback nodes are asked in place of unreacha
 a partition moves, it has an old and a new preference list. A read uses one of them, and adds the
 other only if r replicas lack a write that the client's session has seen.
 
+A `local` read knows only its region's replicas. If they lack a write that the session has seen, the
+coordinator starts it again with the `remote` replicas as further sources.
+
 Invariants:
 - A result needs r distinct usable responses, from caught-up (proven) replicas or from fallback
   nodes that hold a hint for the key.
-- A result also needs responses from each of the read's further `quorums`, if it has any.
+- A result also needs responses from each of the read's further `quorums` and `regions`.
 - The result covers everything that the session has seen.
 - No node is asked twice for the same data, and a node that has failed is not asked again.
 - A replica that cannot read its record (abstains) never counts as reporting the key absent.
@@ -29,7 +32,6 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import TypeAlias
 
-from kvnode.core.conditional.quorums import Quorum
 from kvnode.core.constants import SILENT_MS
 from kvnode.core.messages import (
     ClientGet,
@@ -44,6 +46,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.read_effects import ReadEffects
 from kvnode.core.quorum.replies import UNREACHED, ReadReplies, with_node_clock_check
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
@@ -95,15 +98,19 @@ class ReadOp:
         "expiry_time_ms",
         "holders",
         "id",
+        "is_behind_session",
         "needs_payloads",
         "origin",
         "owners",
         "phase",
         "quorums",
+        "regions",
+        "remote",
         "repair_failed",
         "repaired",
         "replies",
         "request",
+        "round_trip_us",
         "started_us",
         "then",
         "wanted",
@@ -139,6 +146,14 @@ class ReadOp:
         self.holders = holders = owners if holders is None else holders
         self.quorums: Sequence[Quorum] = ()
         """The quorums among `holders` that must respond too. Unproven replicas count in them."""
+        self.regions: Sequence[Quorum] = ()
+        """The majorities that a read at `each` needs. Only proven replicas count in them."""
+        self.remote: Sequence[NodeNumber] = ()
+        """The `holders` that a `local` read asks only for its session, and does not repair."""
+        self.round_trip_us = 0
+        """The longest round trip to a replica in another region, which extends every wait."""
+        self.is_behind_session = False
+        """Whether the read has failed because no response covered the session."""
         self.epoch = epoch
         """The epoch of the topology from which `owners` was taken."""
         self.started_us = started_us
@@ -184,7 +199,7 @@ class ReadOp:
         self._request_more(fx, len(self._reachable) if self._waits_for_all else self.request.r)
         widen_us = 1_000 * self._limits.widen_after_ms
         hedge_delay_us = widen_us if self._waits_for_all else fx.hedge_delay_us(self)
-        self._wait_until(self.started_us + hedge_delay_us, self.started_us, fx)
+        self._wait_until(self.started_us + hedge_delay_us + self.round_trip_us, self.started_us, fx)
         if self._late and not self._waits_for_all:
             self._request_replacements(self.started_us, fx)
 
@@ -292,7 +307,7 @@ class ReadOp:
         if self.replies.usable < self.request.r:
             self._request_replacements(now, fx)
             return
-        if self.quorums and (unmet := self._unmet_quorums()):
+        if (self.quorums or self.regions) and (unmet := self._unmet_quorums()):
             self._request_for_quorums(unmet, now, fx)
             return
         if self.replies.lacks_payload():
@@ -311,20 +326,28 @@ class ReadOp:
             self._decide(now, fx)
 
     def _unmet_quorums(self) -> list[Quorum]:
-        return [each for each in self.quorums if each.count(self.replies.answered) < each.size]
+        answered = self.replies.answered
+        unproven = [node for node, reply in answered.items() if reply.status is not Status.DONE]
+        regions = [
+            Quorum(tuple([node for node in nodes if node not in unproven]), needed)
+            for nodes, needed in self.regions
+        ]
+        return [each for each in (*self.quorums, *regions) if each.count(answered) < each.needed]
 
     def _request_for_quorums(self, unmet: Sequence[Quorum], now: Instant, fx: Effects) -> None:
         """Ask the replicas that further quorums need, or fail the read if one cannot be met."""
         self._reachable += [node for node in fx.others(self) if node not in self._reachable]
         for quorum in unmet:
             expected = [node for node in self.outstanding() if node not in self._late]
-            missing = quorum.size - quorum.count([*self.replies.answered, *expected])
+            missing = quorum.needed - quorum.count([*self.replies.answered, *expected])
             for node in self._fresh():
                 if missing > 0 and node in quorum.nodes:
                     missing -= self._request_from(node, fx)
-            may_do = quorum.count([*self.replies.answered, *self.outstanding()]) >= quorum.size
+            may_do = quorum.count([*self.replies.answered, *self.outstanding()]) >= quorum.needed
             if missing > 0 and not (may_do and self._wait_for_late(now, fx)):
                 why = "a pending replica, or one with a newer write, is unavailable"
+                if quorum not in self.quorums:
+                    why = "read quorum not met: a region has no majority of usable replicas"
                 self._fail(fx, ErrorCode.UNAVAILABLE, why, now)
                 return
 
@@ -342,7 +365,9 @@ class ReadOp:
         self.needs_payloads = True
         self._request_from_owners(fx)
         if self.outstanding():
-            self._wait_until(now + self._limits.conflict_wait_ms * 1_000, now, fx)
+            self._wait_until(
+                now + self._limits.conflict_wait_ms * 1_000 + self.round_trip_us, now, fx
+            )
         else:
             self._decide(now, fx)
 
@@ -359,6 +384,8 @@ class ReadOp:
             self._finish(fx)
             return
         stale = self.replies.stale()
+        if self.remote:
+            stale = [node for node in stale if node not in self.remote]
         if not stale:
             self._finish(fx)
             return
@@ -370,7 +397,7 @@ class ReadOp:
         self._wait_until(self._repair_ends_at(now), now, fx)
 
     def _repair_ends_at(self, now: Instant) -> int:
-        return now + self._limits.repair_wait_ms * 1_000
+        return now + self._limits.repair_wait_ms * 1_000 + self.round_trip_us
 
     def _learn(self, record: Encoded) -> None:
         if self.replies.learn(record):
@@ -391,7 +418,7 @@ class ReadOp:
         if self._expected_responses() or (self.outstanding() and self._wait_for_late(now, fx)):
             return
         if not self._retry_with_node_clocks(fx):
-            self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
+            self._fail_session(now, fx)
 
     def _retry_with_node_clocks(self, fx: Effects) -> bool:
         """Retry the read, asking whether the replicas' node clocks (summaries of seen writes)
@@ -410,6 +437,10 @@ class ReadOp:
         if self.replies.usable < self.request.r or self._unmet_quorums():
             self._fail(fx, ErrorCode.TIMEOUT, "the deadline passed", now)
             return
+        self._fail_session(now, fx)
+
+    def _fail_session(self, now: Instant, fx: Effects) -> None:
+        self.is_behind_session = True
         self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
     def _request_replacements(self, now: Instant, fx: Effects) -> None:
@@ -442,7 +473,7 @@ class ReadOp:
         wait is over.
         """
         if not self._late_until_us:
-            self._late_until_us = Instant(now + 1_000 * SILENT_MS)
+            self._late_until_us = Instant(now + 1_000 * SILENT_MS + self.round_trip_us)
         if now >= self._late_until_us:
             return False
         self._wait_until(self._late_until_us, now, fx)
@@ -454,7 +485,7 @@ class ReadOp:
         more = len(fresh)
         if fresh and fx.pay_for_one_more():
             more -= self._request_from(fresh[0], fx)
-        widen_us = 1_000 * self._limits.widen_after_ms
+        widen_us = 1_000 * self._limits.widen_after_ms + self.round_trip_us
         self._wait_until(now + widen_us if more else self.request.deadline_us, now, fx)
 
     def _wait_until(self, at: int, now: Instant, fx: Effects) -> None:

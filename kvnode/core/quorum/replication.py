@@ -3,7 +3,8 @@
 This module sends the batch to the other replicas, passes their responses to the batch's state
 machine (kvnode.core.quorum.write_op), and answers the clients. With sloppy quorums, each replica
 that is down or suspected gets a fallback node: the next healthy node on the ring that is not yet
-part of the write.
+part of the write, and is in that replica's region. A replica that counts in no quorum gets none,
+because anti-entropy repairs it.
 
 `start`, `on_reply` and `on_wake` take whole batches. All other methods take a batch of one.
 """
@@ -25,7 +26,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import by_need
+from kvnode.core.quorum.write_quorums import by_need, is_counted
 from kvnode.core.replica.replica import AppliedWrite, Replica
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context, sign_vector
@@ -75,11 +76,17 @@ class Replication:
         own = _new(ReplicaWriteReply, (op.id, _DONE, b"", len(op.writes) - 1))
         ops.out.send(replica.number, own, durable=is_dirty)
         messages, unhealthy = op.messages(), []
+        near, remote_messages = op.holders, messages
+        if replica.topology.is_multi_region:
+            near, remote_messages = ops.neighbors(replica.number, near), self._prolonged(messages)
         for node in op.holders:
-            if node in ops.reachable and node not in ops.suspects:
-                ops.out.peers.setdefault(node, []).extend(messages)
-            elif node != replica.number:
+            if node == replica.number:
+                continue
+            if (node not in ops.reachable or node in ops.suspects) and is_counted(op.joint, node):
                 unhealthy.append(node)
+            elif node in ops.reachable:
+                queue = ops.out.peers.setdefault(node, [])
+                queue += messages if node in near else remote_messages
         if unhealthy:
             for single in ops.singles(op):
                 for node in by_need(op.joint, unhealthy):
@@ -181,15 +188,28 @@ class Replication:
             self.on_suspect(op, node)
 
     def _send(self, op: WriteOp, node: NodeNumber) -> None:
-        self._ops.out.peers.setdefault(node, []).extend(op.messages(node))
+        messages = op.messages(node)
+        if self._replica.topology.is_remote(self._replica.number, node):
+            messages = self._prolonged(messages)
+        self._ops.out.peers.setdefault(node, []).extend(messages)
+
+    def _prolonged(self, messages: list[ReplicaWrite]) -> list[ReplicaWrite]:
+        """Return the copies for another region, which a client's short timeout must not expire."""
+        least = self._ops.now + 1_000 * self._limits.timeout_ms
+        return [
+            each if each.deadline_us >= least else _new(ReplicaWrite, (*each[:3], least, *each[4:]))
+            for each in messages
+        ]
 
     def _add_fallback(self, op: WriteOp, slot: NodeNumber) -> bool:
         """Send the write to a fallback node for the replica `slot`, unless that replica or an
         earlier fallback node is likely to store it. Return whether the write was sent.
         """
-        if not op.request.keyspace.sloppy or not op.needs_fallback(slot):
+        if not (
+            op.request.keyspace.sloppy and is_counted(op.joint, slot) and op.needs_fallback(slot)
+        ):
             return False
-        for node in self._ops.fallbacks(op.request.key, op.holders):
+        for node in self._ops.fallbacks(op.request.key, self._ops.neighbors(slot, op.holders)):
             if not op.takes_part(node) and node != self._replica.number:
                 op.add_fallback(slot, node)
                 self._send(op, node)

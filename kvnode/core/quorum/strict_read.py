@@ -4,7 +4,7 @@ An ordinary get returns its result even if its read repair fails, and uses one p
 while a partition moves. The change feed cannot do so, because it delivers each state only once.
 
 Invariants:
-- The result includes the records of every quorum that a Paxos ACCEPT would need, and of one current
+- The result includes the records of every quorum that `strict_quorums` returns, and of one current
   replica from each group of `StrictGet.sources`. Fallback nodes are never asked.
 - Each of those quorums has durably stored the result, or a newer state. A replica with a full disk
   cannot, so another one takes its place.
@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvnode.core.conditional.quorums import Quorum
+from kvnode.core.conditional.quorums import quorums_of
+from kvnode.core.keys import Partition
 from kvnode.core.messages import (
     ClientGet,
     ErrorCode,
@@ -28,6 +29,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.optimistic_read import OptimisticRead
 from kvnode.core.quorum.read import Effects, Phase, ReadOp
+from kvnode.core.ring.quorums import Quorum, Scope, read_quorums, write_quorums
+from kvnode.core.ring.topology import Consistency, Keyspace, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded, encode
 
@@ -43,6 +46,21 @@ class StrictGet:
     """The time at which expiry is evaluated."""
     record: bytes = b""
     """Once the read has succeeded, the merged record. It is empty if no replica has one."""
+
+
+def strict_quorums(
+    topology: Topology, partition: Partition, keyspace: Keyspace, scope: Scope | None
+) -> tuple[Quorum, ...]:
+    """Return the quorums of a Paxos ACCEPT or, at `local` and `each`, of a read and a write."""
+    if scope is None or not topology.is_multi_region:
+        return quorums_of(topology, partition, keyspace)
+    is_global = (scope.level or keyspace.consistency) is Consistency.GLOBAL
+    reads = (
+        quorums_of(topology, partition, keyspace)
+        if is_global
+        else read_quorums(topology, partition, keyspace, scope)
+    )
+    return tuple(dict.fromkeys((*reads, *write_quorums(topology, partition, keyspace, scope))))
 
 
 def source_quorums(get: StrictGet, holders: Sequence[NodeNumber]) -> list[Quorum]:
@@ -62,7 +80,7 @@ def put_first(reachable: list[NodeNumber], quorums: Sequence[Quorum], r: int) ->
 
 
 def _are_met(quorums: Sequence[Quorum], nodes: Sequence[NodeNumber]) -> bool:
-    return all(quorum.count(nodes) >= quorum.size for quorum in quorums)
+    return all(quorum.count(nodes) >= quorum.needed for quorum in quorums)
 
 
 class StrictRead(ReadOp):

@@ -34,7 +34,7 @@ from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
 from kvnode.core.quorum.replication import Replication
 from kvnode.core.quorum.size_limit import limit_refusal
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import by_need, lacking
+from kvnode.core.quorum.write_quorums import by_need, lacking, progress
 from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
@@ -147,7 +147,7 @@ class WriteCoordinator:
         elif write.keyspace.max_bytes and (why := limit_refusal(replica, write)):
             self._refuse(origin, write, why)
         elif (route.can_meet_w and self._ops.reachable >= route.peers) or self._has_quorum(
-            origin, write, route, self._ops.nearest(route.holders)
+            origin, write, route, self._ops.nearest(route.counted)
         ):
             try:
                 if (applied := replica.coordinate(write, self._ops.now)) is None:
@@ -166,7 +166,8 @@ class WriteCoordinator:
             return None
         increment.prefers_first_replica = False  # The choice is made once.
         owners = self._ops.owners(write.key, write.keyspace.n)
-        first = next(filter(self._ops.is_healthy, owners), None)
+        near = self._ops.neighbors(self._replica.number, owners)
+        first = next(filter(self._ops.is_healthy, near), None)
         return None if first == self._replica.number else first
 
     def _on_unreadable(self, origin: int, write: ClientWrite, route: Route) -> AppliedWrite | None:
@@ -186,6 +187,8 @@ class WriteCoordinator:
         keyspace = write.keyspace
         seen = write.seen if write.operation.requires_read else NOTHING_SEEN
         get = ClientGet(0, write.key, keyspace, keyspace.r, write.deadline_us, seen, b"", False)
+        if write.scope is not None:
+            get = get._replace(scope=write.scope._replace(needed=0))
         self._read(get, partial(self._on_read, origin, write))
 
     def _on_read(
@@ -210,12 +213,15 @@ class WriteCoordinator:
         """Pass a conditional operation to the key's first healthy replica that can propose.
 
         All nodes normally choose the same replica, so proposers rarely compete. A node to which the
-        operation was forwarded considers only itself.
+        operation was forwarded considers only itself. The keyspace's home region comes first.
         """
         ops, number = self._ops, self._replica.number
         declined = [each.node for each in operation.declined]
         reasons = [(each.code, each.message) for each in operation.declined]
         owners = ops.owners(write.key, write.keyspace.n)
+        if (topology := self._replica.topology).is_multi_region:
+            at_home = ops.within(topology.home_of(write.keyspace), owners)
+            owners = tuple(dict.fromkeys((*at_home, *owners)))
         for node in owners:
             if node in declined:
                 continue
@@ -243,10 +249,10 @@ class WriteCoordinator:
         """
         ops, number = self._ops, self._replica.number
         write, may_forward = write._replace(remote=None), origin >= 0
-        near = [node for node in ops.nearest_holders(write, route.holders) if node != number]
+        near = [node for node in ops.nearest_holders(write, route.counted) if node != number]
         has_healthy = bool(near) and ops.is_healthy(near[0])
         if not route.is_holder and not (may_forward and has_healthy):
-            fallbacks = ops.fallbacks(write.key, route.holders)[: write.keyspace.copies]
+            fallbacks = ops.fallbacks(write.key, route.counted)[: write.keyspace.copies]
             if may_forward and write.keyspace.sloppy and fallbacks and number not in fallbacks:
                 near = fallbacks
             elif self._apply_as_fallback(origin, write, route):
@@ -263,8 +269,9 @@ class WriteCoordinator:
 
         Returns False if this node may not do so, and True if the write was started or refused.
         """
-        healthy = [node for node in route.holders if self._ops.is_healthy(node)]
-        away = [node for node in by_need(route.joint, route.holders) if node not in healthy]
+        healthy = [node for node in route.counted if self._ops.is_healthy(node)]
+        near = self._ops.neighbors(self._replica.number, route.counted)
+        away = [node for node in by_need(route.joint, near) if node not in healthy]
         if not away or not write.keyspace.sloppy or write.operation.requires_replica:
             return False
         if not self._fallback.can_coordinate(away[0], write.key):
@@ -297,13 +304,17 @@ class WriteCoordinator:
         """Return whether the reachable replicas `near` and the fallback nodes can meet w. If they
         cannot, also send the client a refusal.
         """
-        away = [node for node in by_need(route.joint, route.holders) if node not in near]
+        away = [node for node in by_need(route.joint, route.counted) if node not in near]
         missing = lacking(route.joint, near, write.w)
         if missing and write.keyspace.sloppy:
-            spare = len(self._ops.fallbacks(write.key, route.holders))
-            missing = lacking(route.joint, near + away[:spare], write.w)
+            spare = self._ops.fallbacks(write.key, route.counted)
+            for node in away:
+                if candidates := self._ops.neighbors(node, spare):
+                    spare.remove(candidates[0])
+                    near = [*near, node]
+            missing = lacking(route.joint, near, write.w)
         if missing:
-            count = f"{max(0, write.w - missing)} of {write.w}"
+            count = progress(route.joint, near, write.w)
             text = f"write quorum not met: {count} required replicas are reachable"
             self._refuse(origin, write, (ErrorCode.UNAVAILABLE, self._ops.naming_down(text, away)))
         return not missing

@@ -33,7 +33,7 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplyReport,
 )
-from kvnode.core.quorum.write_quorums import JointQuorum, by_need, lacking
+from kvnode.core.quorum.write_quorums import JointQuorum, by_need, lacking, progress
 from kvnode.core.replica.replica import AppliedWrite
 from kvnode.core.versions.dvvset import Record
 
@@ -261,10 +261,8 @@ class WriteOp:
     def uncertain(self, why: str, now: Instant) -> Failure:
         """Return the failure of a single write that has not met its quorum."""
         w, waited = self.request.w, now - self.started_us
-        filled = w - lacking(self.joint, {self.slot_of(node) for node in self.acked}, w)
-        text = (
-            f"write quorum not met: {max(0, filled)} of {w} required replicas acknowledged; {why}"
-        )
+        count = progress(self.joint, {self.slot_of(node) for node in self.acked}, w)
+        text = f"write quorum not met: {count} required replicas acknowledged; {why}"
         replies = tuple(
             ReplyReport(node, "acknowledged", self.acked[node])
             if node in self.acked

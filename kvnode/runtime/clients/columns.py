@@ -22,7 +22,7 @@ class InvalidOperation(Exception):
 
 GETS: tuple[tuple[str, Any], ...] = (
     ("key", None), ("keyspace", 0), ("context", b""), ("watermark", b""), ("r", 0),
-    ("timeout_ms", 0), ("flags", 0), ("collection", b""),
+    ("timeout_ms", 0), ("flags", 0), ("collection", b""), ("consistency", ""),
 )  # fmt: skip
 DIGESTS: tuple[tuple[str, Any], ...] = (
     ("key", None), ("keyspace", 0), ("collection", b""),
@@ -30,7 +30,7 @@ DIGESTS: tuple[tuple[str, Any], ...] = (
 PUTS: tuple[tuple[str, Any], ...] = (
     ("key", None), ("keyspace", 0), ("value", b""), ("context", b""), ("write_id", b""),
     ("timestamp", 0), ("expires_ms", 0), ("w", 0), ("timeout_ms", 0), ("flags", 0),
-    ("collection", b""), ("generation", 0),
+    ("collection", b""), ("generation", 0), ("consistency", ""),
 )  # fmt: skip
 
 

@@ -210,6 +210,7 @@ class Executor:
             op_id, keyspace, request.key, request.collection, request.w,
             validator.deadline(timeout_ms), request.context, write_id, timestamp,
             request.generation, operation,
+            validator.scope(keyspace, request.consistency, request.region, request.w),
         )  # fmt: skip
         return validator.require_permission(write)
 

@@ -72,7 +72,8 @@ class IncrementCombiner:
         """Queue validated increments, whose values are the amounts to add."""
         writers = []
         for write in writes:
-            writer, amount = self._writers.of(write.key), int(write.operation.value)
+            # Each scope has its own writer, so a local increment never waits for a global one.
+            writer, amount = self._writers.of((write.key, write.scope)), int(write.operation.value)
             writer.waiting.append((amount, _Waiter(write, amount, requester)))
             writers.append(writer)
         self._send(self._next_writes(writers))

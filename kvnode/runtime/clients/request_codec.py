@@ -5,7 +5,8 @@ operations that are valid and permitted, and a failure for each other one. They 
 InvalidOperation only if the frame as a whole is malformed.
 
 The operations of a frame usually share one keyspace and one timeout, so the decoders look those up
-only when they change.
+only when they change. An operation that names neither a level nor a region runs as `global`, as
+clients before 0.4.0 expect.
 """
 
 from __future__ import annotations
@@ -108,7 +109,12 @@ _new = tuple.__new__  # This builds a named tuple in half the time that its cons
 
 
 def decode_gets(
-    validator: Validator, columns: kv_pb2.Gets, keyspaces: Sequence[str], *, epoch: int = 0
+    validator: Validator,
+    columns: kv_pb2.Gets,
+    keyspaces: Sequence[str],
+    *,
+    epoch: int = 0,
+    region: str = "",
 ) -> tuple[list[ClientGet], list[Failure]]:
     """Decode the reads of a frame. They are direct only if the client's `epoch` is current."""
     gets: list[ClientGet] = []
@@ -117,7 +123,7 @@ def decode_gets(
     last_timeout, deadline = -1, Instant(0)
     direct_epoch = epoch if epoch == validator.topology.epoch else 0
     rows = zip(*columns_of(columns, GETS), strict=True)
-    for op_id, key, space, context, watermark, r, timeout, flags, collection in rows:
+    for op_id, key, space, context, watermark, r, timeout, flags, collection, level in rows:
         if timeout != last_timeout:
             last_timeout, deadline = timeout, validator.deadline(timeout)
         try:
@@ -129,6 +135,7 @@ def decode_gets(
                 validator.build_get(
                     op_id, spaces[space], key, collection, r, deadline, context, watermark,
                     flags & _EXPLAIN != 0, direct_epoch if flags & _DIRECT else 0,
+                    validator.scope(spaces[space], level, region, r) if level or region else None,
                 )
             )  # fmt: skip
         except InvalidOperation as exc:
@@ -167,8 +174,9 @@ def decode_puts(
     keyspaces: Sequence[str],
     *,
     is_forwarded: bool = False,
+    region: str | list[str] = "",
 ) -> tuple[list[ClientWrite], list[Failure]]:
-    """Decode the writes of a frame.
+    """Decode the writes of a frame. `region` is that of the whole frame, or of each write.
 
     The expiry of a forwarded write is final, because its sender has applied the default TTL. A
     conditional operation has no expiry until its proposer computes one.
@@ -177,10 +185,15 @@ def decode_puts(
     failures: list[Failure] = []
     spaces: dict[int, Keyspace] = {}
     last_timeout, deadline = -1, Instant(0)
+    table = columns_of(columns, PUTS)
+    count = len(table[0])
+    regions = [region] * count if isinstance(region, str) else region
+    if len(regions) != count:
+        raise InvalidOperation(f"column region has {len(regions)} entries for {count} operations")
     for (
         op_id, key, space, value, context, write_id, timestamp, expires_ms, w, timeout, flags,
-        collection, generation,
-    ) in zip(*columns_of(columns, PUTS), strict=True):  # fmt: skip
+        collection, generation, level, place,
+    ) in zip(*table, regions, strict=True):  # fmt: skip
         if timeout != last_timeout:
             last_timeout, deadline = timeout, validator.deadline(timeout)
         try:
@@ -202,6 +215,7 @@ def decode_puts(
                 validator.build_write(
                     op_id, spaces[space], key, collection, w, deadline, context, write_id,
                     timestamp, generation, operation,
+                    validator.scope(spaces[space], level, place, w) if level or place else None,
                 )
             )  # fmt: skip
         except InvalidOperation as exc:
@@ -244,9 +258,12 @@ def encode_forwards(
         columns.context.append(validator.signed_context(write))
         columns.write_id.append(write.write_id)
         columns.timestamp.append(write.timestamp)
-        columns.w.append(write.w)
+        columns.w.append(write.w if write.scope is None else write.scope.needed)
         columns.timeout_ms.append(max(1, (write.deadline_us - now) // 1_000))
     message.keyspaces.extend(keyspaces)
+    if any(scopes := [write.scope for write in writes]):
+        message.region.extend([scope.region if scope else "" for scope in scopes])
+        columns.consistency.extend([scope.level or "" if scope else "" for scope in scopes])
     if any(collections):
         columns.collection.extend(collections)
     # A counter writer's total is valid in only one generation of its keyspace.

@@ -355,11 +355,11 @@ class ClientService:
         failures: list[Failure] = []
         if request.HasField("gets"):
             gets, failures = decode_gets(
-                self.validator, request.gets, keyspaces, epoch=request.epoch
+                self.validator, request.gets, keyspaces, epoch=request.epoch, region=request.region
             )
             self.busy_keys.note(gets)
         if request.HasField("puts"):
-            puts, more = decode_puts(self.validator, request.puts, keyspaces)
+            puts, more = decode_puts(self.validator, request.puts, keyspaces, region=request.region)
             failures += more
             self.busy_keys.note(puts)
         if request.epoch > self.validator.topology.epoch:

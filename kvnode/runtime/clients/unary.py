@@ -177,7 +177,15 @@ class UnaryCalls:
     async def _get(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.GetRequest, data, context)
         key, collection = _key_of(request)
-        read = Read(request.keyspace, key, collection, request.r, request.context, request.explain)
+        read = Read(
+            request.keyspace,
+            key,
+            collection,
+            request.r,
+            request.context,
+            request.explain,
+            consistency=request.consistency,
+        )
         (result,) = await self._execute([read], context)
         assert isinstance(result, GetResult)
         self._reserve_memory(result, context)
@@ -258,6 +266,8 @@ class UnaryCalls:
         request = await parsed(kv_pb2.RestoreRequest, data, context)
         writes, expired = restored_writes(request, now_ms=wall_ms())
         check_typed_writes(self._validator, writes, wall_ms() + self._limits.max_skew_ms)
+        if request.region:
+            writes = [write._replace(region=request.region) for write in writes]
         await self._execute(writes, context)
         return kv_pb2.RestoreResponse(expired=expired).SerializeToString()
 
@@ -310,7 +320,15 @@ class UnaryCalls:
 def _write_of(request: Any, operation: Operation, *, ttl_ms: int) -> Write:
     """Return a write with the fields that all write requests have."""
     key, collection = _key_of(request)
-    return Write(request.keyspace, key, operation, collection, ttl_ms, request.w)
+    return Write(
+        request.keyspace,
+        key,
+        operation,
+        collection,
+        ttl_ms,
+        request.w,
+        consistency=request.consistency,
+    )
 
 
 def _key_of(request: Any) -> tuple[bytes, bytes]:

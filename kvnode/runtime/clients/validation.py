@@ -32,7 +32,8 @@ from kvnode.core.messages import (
     Instant,
     Outcome,
 )
-from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
 from kvnode.core.scan_messages import ClientList
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import (
@@ -56,6 +57,7 @@ from kvproto.typed_keys import MEMBER_MARK, MemberKey
 
 Op = TypeVar("Op", ClientGet, ClientWrite)
 
+_LEVELS: dict[str, Consistency | None] = {"": None, **{each.value: each for each in Consistency}}
 _new = tuple.__new__  # This builds a named tuple in half the time that its constructor takes.
 
 
@@ -75,7 +77,9 @@ class Validator:
         cluster_key: bytes,
         now_us: Callable[[], Instant],
         peer_levels: PeerLevels | None = None,
+        number: int = 0,
     ) -> None:
+        self._number = number
         self.cursors = CursorCipher(cluster_key)
         self.peer_levels = peer_levels or PeerLevels(0)
         self.now_us = now_us
@@ -87,6 +91,38 @@ class Validator:
     def topology(self) -> Topology:
         """The current topology."""
         return self._topology()
+
+    @property
+    def region(self) -> str:
+        """This node's region, or that of the first member while this node is none."""
+        topology = self._topology()
+        return topology.region_of.get(self._number) or topology.members[0].region
+
+    def scope(
+        self, keyspace: Keyspace, consistency: str = "", region: str = "", needed: int = 0
+    ) -> Scope | None:
+        """Return a request's scope, or None if it names nothing and there is only one region.
+
+        The defaults are the keyspace's level and this node's region. `needed` is an explicit r or
+        w.
+
+        Raises:
+            InvalidOperation: The level or region is unknown, or does not suit the request.
+        """
+        topology = self._topology()
+        if not (topology.is_multi_region or consistency or region):
+            return None
+        if consistency not in _LEVELS:
+            raise InvalidOperation(
+                f"consistency must be local, global or each, got {consistency[:32]!r}"
+            )
+        if region and region not in topology.region_of.values():
+            # The client may retry, because either its topology or this node's may be outdated.
+            raise InvalidOperation(f"region {region[:64]!r} has no nodes", ErrorCode.UNAVAILABLE)
+        scope = _new(Scope, (region or self.region, _LEVELS[consistency], needed))
+        if (consistency or needed) and topology.is_multi_region:
+            _check_level(topology, keyspace, scope)
+        return scope
 
     def keyspace(self, name: str) -> Keyspace:
         """Return the keyspace with this name. An empty name means "default".
@@ -110,9 +146,11 @@ class Validator:
         Raises:
             InvalidOperation: The request is invalid, or the caller may not read the key.
         """
+        keyspace = self.keyspace(request.keyspace)
         get = self.build_get(
-            op_id, self.keyspace(request.keyspace), request.key, request.collection, request.r,
+            op_id, keyspace, request.key, request.collection, request.r,
             self.deadline(timeout_ms), request.context, b"", request.explain, 0,
+            self.scope(keyspace, request.consistency, request.region, request.r),
         )  # fmt: skip
         return self.require_permission(
             get._replace(with_header=True) if request.with_header else get
@@ -121,6 +159,7 @@ class Validator:
     def build_get(
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, r: int,
         deadline_us: Instant, context: bytes, watermark: bytes, explain: bool, direct_epoch: int,
+        scope: Scope | None = None,
     ) -> ClientGet:  # fmt: skip
         """Check the fields of a read, and return the core's operation.
 
@@ -138,13 +177,13 @@ class Validator:
                 raise InvalidOperation(str(exc)) from exc
         return _new(ClientGet, (
             op_id, stored_key, keyspace, r or keyspace.r, deadline_us, seen, watermark, explain,
-            direct_epoch, context, False, None,
+            direct_epoch, context, False, scope,
         ))  # fmt: skip
 
     def build_write(
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, w: int,
         deadline_us: Instant, context: bytes, write_id: bytes, timestamp: int, generation: int,
-        operation: Operation,
+        operation: Operation, scope: Scope | None = None,
     ) -> ClientWrite:  # fmt: skip
         """Check the fields of a write, and return the core's operation.
 
@@ -164,6 +203,7 @@ class Validator:
             raise InvalidOperation(f"w must be 1 to {keyspace.n}, got {w}")
         if type(operation) is Conditional:
             check_conditional(operation.request, stored_key, value_bytes=self._limits.value_bytes)
+            scope = None  # Paxos always needs a global majority.
         elif (size := len(operation.value)) > (limit := self._limits.value_bytes):
             raise InvalidOperation(f"value must be at most {limit:,} bytes, got {size:,}")
         if len(write_id) != WRITE_ID_BYTES or not timestamp:
@@ -182,7 +222,7 @@ class Validator:
             operation.expires_ms = 0 if is_lasting else expires_ms  # type: ignore[misc]
         return _new(ClientWrite, (
             op_id, stored_key, keyspace, w or keyspace.w, deadline_us, seen, write_id, timestamp,
-            operation, None, None,
+            operation, None, scope,
         ))  # fmt: skip
 
     def require_timely(self, timestamp: int, now_ms: int) -> None:
@@ -253,6 +293,29 @@ class Validator:
                     open_context(self._cluster_key, old_key, context)
                     return True
         return False
+
+
+def _check_level(topology: Topology, keyspace: Keyspace, scope: Scope) -> None:
+    """Raise InvalidOperation unless a level suits the keyspace and the explicit r or w."""
+    level = scope.level or keyspace.consistency
+    if level is Consistency.EACH and scope.needed:
+        raise InvalidOperation("consistency each needs a majority in every region: omit r and w")
+    if level is not Consistency.LOCAL:
+        return
+    if keyspace.resolve is Resolve.MAJORITY:
+        raise InvalidOperation(
+            f"consistency local requires resolve = newest or siblings, but keyspace "
+            f"{keyspace.name!r} has resolve = majority"
+        )
+    if (
+        scope.needed
+        and (region := topology.region(scope.region))
+        and scope.needed > region.replicas
+    ):
+        raise InvalidOperation(
+            f"with consistency local, r and w must be 1 to {region.replicas} in region "
+            f"{region.name}, got {scope.needed}"
+        )
 
 
 def storage_key(keyspace: Keyspace, key: bytes, collection: bytes) -> StorageKey:

@@ -162,7 +162,11 @@ class PeerCodec:
             if frame.HasField("forwards"):
                 forwards = frame.forwards
                 requests.forwards, failures = decode_puts(
-                    self._validator, forwards.puts, forwards.keyspaces[:], is_forwarded=True
+                    self._validator,
+                    forwards.puts,
+                    forwards.keyspaces[:],
+                    is_forwarded=True,
+                    region=forwards.region[:] or "",
                 )
         except InvalidOperation as exc:
             raise BadFrame(f"malformed read or write request: {exc}") from exc

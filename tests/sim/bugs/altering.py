@@ -47,7 +47,7 @@ def _copies_go_while_who_stays_is_in_doubt() -> Sequence[Place]:
 @mutant("writes use only the old quorum sizes", breaks="1-a-slot-counts-once")
 def _writes_go_by_one_set_of_numbers() -> Sequence[Place]:
     """While n changes, a write waits only for the old quorum."""
-    return [(Operations, "_joint_quorum", lambda self, partition, keyspace, w: ())]
+    return [(Operations, "_joint_quorum", lambda self, partition, write: ())]
 
 
 @mutant("a misrouted write stored", breaks="10-only-owners-hold")

@@ -3,7 +3,6 @@
 from contextlib import nullcontext
 from unittest.mock import patch
 
-from kvnode.core.conditional.quorums import Quorum
 from kvnode.core.feed import gaps, key_reads, page
 from kvnode.core.feed.cursor import Place
 from kvnode.core.feed.snapshot import SnapshotPage
@@ -16,6 +15,7 @@ from kvnode.core.quorum.strict_read import StrictRead, source_quorums
 from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.record import decode
 from tests.sim.bugs.planted import everywhere, mutant
 

@@ -22,7 +22,7 @@ def with_replicas(cluster, nodes):
 def test_a_quorum_is_the_largest_of_r_w_and_a_majority(n, r, w, size):
     keyspace = Keyspace(name="default", n=n, r=r, w=w)
     (quorum,) = quorums_of(topology(5, keyspaces=[keyspace]), 0, keyspace)
-    assert (len(quorum.nodes), quorum.size) == (n, size)
+    assert (len(quorum.nodes), quorum.needed) == (n, size)
 
 
 def test_a_vacant_position_does_not_lower_the_majority():

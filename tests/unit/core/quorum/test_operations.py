@@ -176,12 +176,12 @@ def test_write_must_satisfy_both_old_and_new_replication_settings() -> None:
     ops = altering(ReplicationSettings(5, 3, 3))
     request = ops.with_current_keyspace(put())
     three, five = ops.route(request).joint
-    assert (three.w, len(three.nodes), five.w, len(five.nodes)) == (2, 3, 3, 5)
+    assert (three.needed, len(three.nodes), five.needed, len(five.nodes)) == (2, 3, 3, 5)
     assert five.nodes[:3] == three.nodes == ops.owners(KEY, 3)
-    assert [row.w for row in ops.route(request._replace(w=1)).joint] == [1, 1], (
+    assert [row.needed for row in ops.route(request._replace(w=1)).joint] == [1, 1], (
         "it was asked for less"
     )
-    assert [row.w for row in ops.route(request._replace(w=3)).joint] == [3, 3]
+    assert [row.needed for row in ops.route(request._replace(w=3)).joint] == [3, 3]
     assert operations().route(put()).joint == ()
 
 

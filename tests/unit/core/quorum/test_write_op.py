@@ -9,8 +9,9 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import WriteQuorum, by_need, lacking
+from kvnode.core.quorum.write_quorums import by_need, lacking
 from kvnode.core.replica.replica import AppliedWrite
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
     KEY,
@@ -182,7 +183,7 @@ def test_write_waits_until_all_returned_states_are_merged() -> None:
 
 
 def test_each_quorum_of_a_joint_quorum_needs_its_own_w() -> None:
-    rows = (WriteQuorum((1, 2, 3), 2), WriteQuorum((1, 2, 3, 4, 5), 3))
+    rows = (Quorum((1, 2, 3), 2), Quorum((1, 2, 3, 4, 5), 3))
     assert lacking(rows, (1, 2), 2) == 1
     assert lacking(rows, (1, 4, 5), 2) == 1
     assert lacking(rows, (1, 2, 5), 2) == 0

@@ -12,7 +12,9 @@ from kvnode.core.constants import CLIENT_TIMEOUT_MS_MAX, EXPIRES_MS_MAX, FRAME_O
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, ReplyReport
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, FlushKeyspaces, changed
-from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
 from kvnode.core.writes.increment import Increment
@@ -25,7 +27,7 @@ from kvnode.runtime.clients.request_codec import (
     encode_forwards,
 )
 from kvnode.runtime.clients.requests import Read
-from kvnode.runtime.clients.validation import InvalidOperation, name_node
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvproto import kv_pb2, parts, peer_pb2, uploads
 from tests.unit.core.builders import (
     CLUSTER_KEY,
@@ -36,6 +38,7 @@ from tests.unit.core.builders import (
     context,
     generations_of_carts,
     put,
+    regional_topology,
     topology,
 )
 from tests.unit.runtime.builders import validator
@@ -399,3 +402,45 @@ def test_a_forwarded_increment_is_refused_in_a_recreated_keyspace() -> None:
     recreated = validator(topology(keyspaces=[Keyspace(name="default", generation=1)]))
     found, (failure,) = decode_puts(recreated, message.puts, ["default"], is_forwarded=True)
     assert (found, failure.code) == ([], ErrorCode.UNKNOWN_KEYSPACE)
+
+
+def validator_in_us(**settings):
+    known = regional_topology(**settings)
+    return Validator(lambda: known, Limits(), cluster_key=CLUSTER_KEY, now_us=lambda: NOW, number=4)
+
+
+def test_a_frame_that_names_nothing_is_global_and_a_unary_call_is_in_the_region_of_its_node():
+    known = validator_in_us()
+    (old, local), _ = decode_gets(known, gets(2, consistency=["", "local"]), [])
+    assert (old.scope, old.r, local.scope) == (None, 4, Scope("us", Consistency.LOCAL))
+    assert known.get(Read("", b"k")).scope == Scope("us")
+    assert validator().get(Read("", b"k")).scope is None
+
+
+def test_forwarding_keeps_the_level_region_and_w_of_each_write():
+    known, message = validator_in_us(), peer_pb2.Forwards()
+    columns = puts(3, consistency=["", "each", ""], w=[0, 0, 3])
+    writes = decode_puts(known, columns, [], region="eu")[0] + decode_puts(known, puts(), [])[0]
+    encode_forwards(known, message, writes)
+    found, _ = decode_puts(known, message.puts, [], region=message.region[:])
+    scopes = [Scope("eu"), Scope("eu", Consistency.EACH), Scope("eu", None, 3), None]
+    assert [each.scope for each in found] == scopes
+    with pytest.raises(InvalidOperation, match="column region has 1 entries for 4 operations"):
+        decode_puts(known, message.puts, [], region=["eu"])
+
+
+@pytest.mark.parametrize(
+    ("level", "region", "w", "resolve", "text"),
+    [
+        ("all", "eu", 0, "newest", "must be local, global or each, got 'all'"),
+        ("", "moon", 0, "newest", "region 'moon' has no nodes"),
+        ("each", "eu", 2, "newest", "omit r and w"),
+        ("local", "eu", 4, "newest", "must be 1 to 3 in region eu, got 4"),
+        ("local", "eu", 0, "majority", "requires resolve = newest or siblings"),
+    ],
+)
+def test_an_impossible_level_or_region_is_refused(level, region, w, resolve, text):
+    known = validator_in_us(consistency=Consistency.GLOBAL, resolve=Resolve(resolve))
+    _, (failure,) = decode_puts(known, puts(consistency=[level], w=[w]), [], region=region)
+    assert text in failure.message
+    assert failure.outcome is Outcome.NOT_APPLIED
