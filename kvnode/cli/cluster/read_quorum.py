@@ -97,8 +97,6 @@ def _reason(
     collection: bytes | None,
 ) -> str:
     """Return why a keyspace cannot be scanned without the nodes in `down`, or "" if it can."""
-    if len(topology.regions) > 1:
-        return ""  # The quorum depends on the level and the region of the scan.
     r = r or keyspace.r
     if r > keyspace.n or keyspace.HasField("other"):
         return ""  # The nodes reject that r, or n and r are changing.
