@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
     [
         ("backup folder --keyspace default", ("eu", "each")),
         ("export", ("eu", "each")),
-        ("save folder", ("eu", "each")),
+        ("save prefix folder", ("eu", "each")),
         ("export --consistency local --region us", ("us", "local")),
         ("count", ("eu", "")),
     ],
