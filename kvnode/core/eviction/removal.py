@@ -146,15 +146,15 @@ class Remover:
     def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
         if is_protected(record, self._replica.wall_ms):
             return
-        yield from self._delete(key, record)
+        try:
+            yield from self._delete(key, record)
+        except Postponed:
+            yield from self._release_parts(key, record)  # The delete may have been applied.
+            raise
         self._evictions[self._keyspace.name] += 1
         if has_header(record):
             yield from self._remove_members(key)
-        for name in self._cards_in(key, record):
-            # A concurrent write may have stored the same manifest again.
-            (after,) = yield [QuorumRead(key)]
-            if name not in self._cards_in(key, after) and (card := (yield from self._card(name))):
-                yield from self._remove_parts(name, card)
+        yield from self._release_parts(key, record)
 
     def _delete(self, key: StorageKey, record: Record) -> Steps[None]:
         write = self._delete_of(key, record)
@@ -223,6 +223,25 @@ class Remover:
             raise Postponed  # The next add, or the cleanup job, gives the key its type again.
 
     # ---- large values --------------------------------------------------------------------
+
+    def _release_parts(self, key: StorageKey, record: Record) -> Steps[None]:
+        """Delete the parts of the large values that a key held in `record` and holds no longer.
+
+        Failures are retried here, because a later sample cannot distinguish these parts from an
+        upload in progress, and would leave them for up to `UPLOAD_MS`.
+        """
+        names = self._cards_in(key, record)
+        gives_up_ms = self._replica.wall_ms + MANIFEST_WAIT_MS
+        while names and self._replica.wall_ms < gives_up_ms:
+            try:
+                # A concurrent write may have stored the same manifest again.
+                (after,) = yield [QuorumRead(key)]
+                is_unused = names[-1] not in self._cards_in(key, after)
+                if is_unused and (card := (yield from self._card(names[-1]))):
+                    yield from self._remove_parts(names[-1], card)
+                names.pop()
+            except Postponed as exc:
+                yield [Pause(exc.delay_us)]
 
     def _is_owner_oversized(self, part: StorageKey, record: Record) -> Steps[bool]:
         """Return whether a part's value exceeds the limit, or may once it has been uploaded."""

@@ -87,7 +87,7 @@ class _Task:
 
 
 class Runner:
-    """The tasks in flight. A task ends as postponed if one of its requests fails."""
+    """The tasks in flight. A failed request raises `Postponed` in its task."""
 
     __slots__ = (
         "_coordinator", "_new_id", "_paused", "_ready", "_replica", "_wake", "awaited", "window",
@@ -153,10 +153,10 @@ class Runner:
 
     def _advance(self, task: _Task) -> bool:
         """Give a task its results and take its next requests. Return False if it has ended."""
-        if None in task.results:
-            task.on_end(RETRY_US)
-            return False
         try:
+            if None in task.results:
+                task.requests = task.steps.throw(Postponed())
+                return True
             for index, request in enumerate(task.requests):
                 if isinstance(request, LocalRead):
                     if not self._replica.has_fetched(request.key):

@@ -319,6 +319,18 @@ def test_a_large_value_goes_with_all_its_parts():
 
 
 @slow
+def test_parts_go_soon_after_a_manifest_whose_delete_has_timed_out():
+    cluster = cache()
+    cluster.put(KEY, upload(cluster))
+    cluster.hold(lambda sender, receiver, message: type(message) is ReplicaWrite)
+    lower_limit(cluster, 4_000)
+    cluster.advance(7)
+    cluster.release()
+    cluster.advance(3)
+    assert sizes(cluster) == [0] * 3
+
+
+@slow
 @pytest.mark.parametrize(
     ("parts", "down", "wait_ms"),
     [(8, (), MANIFEST_WAIT_MS), (7, (), UPLOAD_MS), (8, (3,), UPLOAD_MS)],
