@@ -17,11 +17,12 @@ from kvproto import kv_pb2 as pb
 from kvproto.address import read_address
 
 FORMS = {
-    "add": "ID HOST:PORT [--rack R] [--weight W]",
+    "add": "ID HOST:PORT [--rack R] [--weight W] [--region R]",
     "remove": "ID [--lost [--accept-loss]]",
     "replace": "ID NEW HOST:PORT [--lost [--accept-loss]]",
     "set": "ID [--weight W] [--rack R] [--address HOST:PORT]",
-    "keyspace": "alter NAME [--n N] [--r R] [--w W]",
+    "keyspace": "alter NAME [--n N] [--r R] [--w W] | alter NAME --consistency LEVEL",
+    "region": "add NAME --replicas N | remove NAME [--home R] [--lost [--accept-loss]]",
     "recover": "[--lost ID,ID,…]",
     "transfers": "--pause | --resume | --cancel",
 }
@@ -107,10 +108,9 @@ class _Words:
                 member = self._member(node, self.flags.get("--address"))
                 return pb.Change(set_node=member, weighs="--weight" in self.flags)
             case "keyspace", ["alter", name] if self.flags:
-                settings = pb.KeyspaceSettings(name=name)
-                for flag in self.flags:
-                    setattr(settings, flag[2:], self._count(flag))
-                return pb.Change(alter_keyspace=settings)
+                return self._keyspace(name)
+            case "region", [action, name]:
+                return self._region(action, name)
             case "recover", []:
                 nodes = self.flags.get("--lost", "").replace(",", " ").split()
                 if self.flags and not nodes:
@@ -121,10 +121,35 @@ class _Words:
             case _:
                 raise self._fault("missing or extra arguments")
 
+    def _keyspace(self, name: str) -> pb.Change:
+        if level := self.flags.get("--consistency"):
+            if len(self.flags) > 1:
+                raise self._fault("--consistency is a change of its own")
+            return pb.Change(set_regions=pb.KeyspaceRegions(name=name, consistency=level.lower()))
+        settings = pb.KeyspaceSettings(name=name)
+        for flag in self.flags:
+            setattr(settings, flag[2:], self._count(flag))
+        return pb.Change(alter_keyspace=settings)
+
+    def _region(self, action: str, name: str) -> pb.Change:
+        if action == "add" and [*self.flags] == ["--replicas"]:
+            joins = pb.RegionJoins(name=name, replicas=self._count("--replicas"))
+            return pb.Change(add_region=joins)
+        if action != "remove" or "--replicas" in self.flags:
+            raise self._fault("missing or extra arguments")
+        leaves = pb.RegionLeaves(
+            name=name,
+            lost="--lost" in self.flags,
+            accept_loss="--accept-loss" in self.flags,
+            home=self.flags.get("--home", ""),
+        )
+        return pb.Change(remove_region=leaves)
+
     def _member(self, node: str, address: str | None) -> pb.Member:
         return pb.Member(
             id=node,
             address=read_address(address) if address else "",
+            region=self.flags.get("--region", ""),
             rack=self.flags.get("--rack", ""),
             weight=self._weight(),
         )

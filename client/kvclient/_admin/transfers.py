@@ -2,8 +2,8 @@
 
 A partition passes through three stages: `waiting`, `filling` (the pending replicas receive its
 data) and `handing over` (reads switch to the new replicas). Rebalancing is over once every
-partition has its target replicas and no node is joining or leaving. The topology does not show how
-much of a partition has been copied.
+partition has its target replicas and no node or region is joining or leaving. The topology does not
+show how much of a partition has been copied.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ class Transfers:
         joining: The nodes that become full members once they have received their partitions.
         leaving: The nodes that leave the cluster once others have received their partitions.
         waits: One line for each reason why transfers are blocked, naming the nodes concerned.
+        regions: The regions that are being added or removed.
     """
 
     is_paused: bool = False
@@ -79,11 +80,12 @@ class Transfers:
     joining: tuple[str, ...] = ()
     leaving: tuple[str, ...] = ()
     waits: tuple[str, ...] = ()
+    regions: tuple[str, ...] = ()
 
     @property
     def is_over(self) -> bool:
         """Whether rebalancing is complete."""
-        return not (self.altering or self.partitions or self.joining or self.leaving)
+        return not (self.altering or self.partitions or self.joining or self.leaving or self.regions)
 
     @property
     def copies(self) -> int:
@@ -100,6 +102,7 @@ class Transfers:
             return "no transfers in progress"
         waiting = len(self.partitions) - self.under_way
         parts = [
+            *(f"region {name} changing" for name in self.regions),
             *map(str, self.altering),
             f"{count(self.under_way, 'partition')} moving" if self.under_way else "",
             f"{count(waiting, 'partition')} waiting" if waiting else "",
@@ -121,6 +124,7 @@ def transfers_of(known: pb.Topology, *, n: int | None = None) -> Transfers:
         partitions=tuple(_moving(known, n)),
         joining=tuple(node for node, state in states if state == "joining"),
         leaving=tuple(node for node, state in states if state in {"leaving", "withdrawing"}),
+        regions=tuple(each.name for each in known.regions if each.state in {"joining", "leaving"}),
     )
 
 

@@ -32,6 +32,7 @@ EVICT = ("none", "lru")
 
 _FLAGS_OF_CHANGES = (
     "--rack", "--weight", "--address", "--lost", "--accept-loss", "--n", "--r", "--w",
+    "--region", "--replicas", "--home", "--consistency",
 )  # fmt: skip
 
 
@@ -69,7 +70,8 @@ def _plan(parser: Parser) -> None:
         parser,
         "CHANGE [and CHANGE …]",
         "CHANGE is an `add`, `remove`, `replace`, `set` or `keyspace alter` command with "
-        "its\narguments, such as `remove n2 --lost`.",
+        "its\narguments, such as `remove n2 --lost`. It can also be `region remove NAME`, or\n"
+        "`region add NAME --replicas N` with an `add` for each of the region's nodes.",
     )
 
 
@@ -81,6 +83,41 @@ def _change(usage: str, text: str) -> Callable[[Parser], None]:
         _confirmation(parser)
 
     return declare
+
+
+def _add_region(parser: Parser) -> None:
+    flags.cluster(parser)
+    parser.add_argument("name", metavar="NAME", help="the new region")
+    parser.add_argument(
+        "--replicas", type=integer(1, _REPLICAS_MAX), metavar="N",
+        help="the region's replicas of each key (default: 3, or its number of nodes if less)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--node", action="append", default=[], metavar="ID=HOST:PORT[,RACK]",
+        help="a running node that waits to join; repeat this for each node",
+    )  # fmt: skip
+    parser.add_argument(
+        "--consistency", action="append", default=[], metavar="[KEYSPACE=]LEVEL",
+        help="with the second region, the level of one keyspace or of all: local, global or each",
+    )  # fmt: skip
+    parser.epilog = "Without --node, in a cluster from `kvnode up`, this starts a node per replica."
+    _confirmation(parser)
+
+
+def _remove_region(parser: Parser) -> None:
+    flags.cluster(parser)
+    parser.add_argument("name", metavar="NAME", help="a region")
+    parser.add_argument(
+        "--home", metavar="REGION", help="the new home of the keyspaces whose home is this region"
+    )
+    parser.add_argument(
+        "--lost", action="store_true", help="the region will never return; do not wait for its data"
+    )
+    parser.add_argument(
+        "--accept-loss", action="store_true",
+        help="with --lost, accept losing the writes that had not left the region",
+    )  # fmt: skip
+    _confirmation(parser)
 
 
 def _transfers(parser: Parser) -> None:
@@ -220,7 +257,7 @@ COMMANDS = {
         "Add a node to the cluster.",
         "changes.members:add",
         _change(
-            "[ID HOST:PORT] [--rack R] [--weight W]",
+            "[ID HOST:PORT] [--region R] [--rack R] [--weight W]",
             "Without ID, in a cluster from `kvnode up`, this creates and starts a new node.",
         ),
     ),
@@ -263,6 +300,8 @@ COMMANDS = {
             "nodes had is permanently lost.",
         ),
     ),
+    "region add": Command("Add a region with its nodes.", "changes.regions:add", _add_region),
+    "region remove": Command("Remove a region with its nodes.", "changes.regions:remove", _remove_region),
     "keyspace list": Command(
         "List the keyspaces and their settings.", "changes.keyspaces:show", _listing
     ),

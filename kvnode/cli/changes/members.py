@@ -65,33 +65,41 @@ def recover(arguments: Arguments) -> int:
 
 
 def _change(verb: str, arguments: Arguments) -> int:
-    """Show the plan for the changes, apply it after confirmation, and wait for rebalancing."""
     with target.client(arguments) as client:
-        with NewNodes(arguments.data) as made:
-            parts = _name_new_nodes(parted([verb, *arguments.changes]), made, arguments)
-            wanted = _parse_changes(parts)
-            if all(_is_already_member(each, client.topology) for each in wanted):
-                print("nothing to do: the node is already a member at that address")
-                return 0
-            made.start()
-            while not _plan_and_apply(parts, client, made, arguments):
-                print(
-                    "kvnode: the cluster has changed since that plan was made; planning again",
-                    file=sys.stderr,
-                )
-            config_file.update(arguments)
-        if arguments.detach:
-            shows = command_line("transfers --watch", arguments.data)
-            print(f"change accepted; `{shows}` shows the progress")
+        return carry_out(parted([verb, *arguments.changes]), client, arguments)
+
+
+def carry_out(parts: list[list[str]], client: kvclient.Client, arguments: Arguments) -> int:
+    """Show the plan for the changes, apply it after confirmation, and wait for rebalancing."""
+    with NewNodes(arguments.data) as made:
+        parts = _name_new_nodes(parts, made, arguments)
+        wanted = _parse_changes(parts)
+        if all(_is_already_member(each, client.topology) for each in wanted):
+            print("nothing to do: the node is already a member at that address")
             return 0
-        transfers.await_all(client, arguments)
-        if not all(_is_done(each, client.topology) for each in wanted):
-            raise CommandError(
-                "the change did not complete: it was cancelled or superseded by another change"
+        made.start()
+        while not _plan_and_apply(parts, client, made, arguments):
+            print(
+                "kvnode: the cluster has changed since that plan was made; planning again",
+                file=sys.stderr,
             )
-        for change in wanted:
-            if node := change.remove_node.node or change.replace_node.node:
-                print(f"removed {node}")
+        config_file.update(arguments)
+    if arguments.detach:
+        shows = command_line("transfers --watch", arguments.data)
+        print(f"change accepted; `{shows}` shows the progress")
+        return 0
+    transfers.await_all(client, arguments)
+    if not all(_is_done(each, client.topology) for each in wanted):
+        raise CommandError(
+            "the change did not complete: it was cancelled or superseded by another change"
+        )
+    for change in wanted:
+        if node := change.remove_node.node or change.replace_node.node:
+            print(f"removed {node}")
+        elif region := change.add_region.name:
+            print(f"added region {region}")
+        elif region := change.remove_region.name:
+            print(f"removed region {region}")
     return 0
 
 
@@ -102,7 +110,8 @@ def _plan_and_apply(
     interrupts.set_outcome(interrupts.NOTHING_CHANGED)
     found = _show_plan(parts, client)
     if not arguments.yes:
-        confirmation.require(client.topology.name if parts[0][0] == "recover" else "")
+        is_grave = any(each.HasField("recover") or each.remove_region.lost for each in found.changes)
+        confirmation.require(client.topology.name if is_grave else "")
     transfers.expect_change(arguments, "transfers")
     # Set this before the request, because the new nodes may have joined even if the command is
     # interrupted.
@@ -128,13 +137,13 @@ def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvcli
         raise
     show(found)
     sys.stdout.flush()  # Flush the plan first, so that the warnings on stderr appear below it.
-    for node in _unresponsive(_handing_over(changes), client.topology):
+    for node in _unresponsive(_handing_over(changes, client.topology), client.topology):
         print(
             f"kvnode: {node} is not responding, and this change cannot finish "
             "until it is back. If it is permanently gone, run the command with --lost",
             file=sys.stderr,
         )
-    for node in _running(_declared_lost(changes), client.topology):
+    for node in _running(_declared_lost(changes, client.topology), client.topology):
         print(
             f"kvnode: {node} is up, but --lost treats it as dead: writes that only {node} has "
             "will be lost. Leave out --lost to let it hand over its data",
@@ -156,7 +165,7 @@ def _advice_after_refusal(changes: Sequence[kv_pb2.Change], known: kvclient.Topo
     """
     removed = {change.remove_node.node for change in changes}
     sentences = []
-    for node in _unresponsive(_handing_over(changes), known):
+    for node in _unresponsive(_handing_over(changes, known), known):
         advice = f"{node} is not responding. If it is permanently gone, run the command with --lost"
         if node in removed:
             advice += f", or replace it with `kvnode replace {node} NEW HOST:PORT --lost`"
@@ -164,23 +173,27 @@ def _advice_after_refusal(changes: Sequence[kv_pb2.Change], known: kvclient.Topo
     return ". ".join(sentences)
 
 
-def _handing_over(changes: Sequence[kv_pb2.Change]) -> set[str]:
+def _handing_over(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> set[str]:
     """Return the nodes that are to leave without --lost, and so must hand over their data."""
-    return {node for node, is_lost in _departures(changes) if not is_lost}
+    return {node for node, is_lost in _departures(changes, known) if not is_lost}
 
 
-def _declared_lost(changes: Sequence[kv_pb2.Change]) -> set[str]:
+def _declared_lost(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> set[str]:
     """Return the nodes that are removed or replaced with --lost."""
-    return {node for node, is_lost in _departures(changes) if is_lost}
+    return {node for node, is_lost in _departures(changes, known) if is_lost}
 
 
-def _departures(changes: Sequence[kv_pb2.Change]) -> list[tuple[str, bool]]:
+def _departures(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> list[tuple[str, bool]]:
     """Return each node that is removed or replaced, and whether it is declared lost."""
     departures = [
         change.replace_node if change.HasField("replace_node") else change.remove_node
         for change in changes
     ]
-    return [(departure.node, departure.lost) for departure in departures if departure.node]
+    regions = {change.remove_region.name: change.remove_region.lost for change in changes}
+    return [
+        *((departure.node, departure.lost) for departure in departures if departure.node),
+        *((each.id, regions[each.region]) for each in known.members if each.region in regions),
+    ]
 
 
 def _new_addresses(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> dict[str, str]:
@@ -252,11 +265,13 @@ def _parse_changes(parts: Sequence[Sequence[str]]) -> list[kv_pb2.Change]:
 def _is_already_member(change: kv_pb2.Change, known: kvclient.Topology) -> bool:
     """Return whether a change adds a node that is already a member at that address."""
     wanted = change.add_node
-    return any((each.id, each.address) == (wanted.id, wanted.address) for each in known.members)
+    return any((each.id, each.address) == (wanted.id, wanted.address) and wanted.region in ("", each.region) for each in known.members)
 
 
 def _is_done(change: kv_pb2.Change, known: kvclient.Topology) -> bool:
     """Return whether the membership reflects a change."""
+    if region := change.remove_region.name:
+        return all(member.region != region for member in known.members)
     members = {member.id for member in known.members}
     comes, goes = change.add_node.id, change.remove_node.node
     if change.HasField("replace_node"):

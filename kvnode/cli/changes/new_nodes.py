@@ -62,6 +62,9 @@ class NewNodes:
         with cluster.lock(), interrupts.deferred():  # Another command may be adding a node too.
             node = next_node(cluster)
             block = f'\n[[node]]\nid = "{node.id}"\naddress = "{node.address}"\n'
+            if cluster.settings.regions:
+                # The file needs a declared region. The change that adds the node sets the real one.
+                block += f'region = "{cluster.settings.regions[0].name}"\n'
             self._mark(node.id).touch()
             cluster.describe(cluster.text().rstrip("\n") + "\n" + block)
             self._blocks[node.id] = block

@@ -247,7 +247,7 @@ class MembershipEditor:
                 raise InvalidChange(
                     f"region {name} has {count(replicas, 'replica')}, and would be left with "
                     f"{count(owners[name], 'node')}: add a node to it in the same change, or "
-                    f"remove the whole region with `kvnode region remove {name}`"
+                    f"run `kvnode region remove {name}`"
                 )
 
     def on_cancelled(self, holders: Collection[int], replicas: Mapping[str, int]) -> None:

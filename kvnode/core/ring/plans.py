@@ -20,9 +20,12 @@ from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
+from kvnode.core.ring.regions.layout import changing_region, placed_regions
+from kvnode.core.ring.regions.stages import final_lists
+from kvnode.core.ring.regions.warnings import region_warnings
 from kvnode.core.ring.targets import at_risk
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT, Keyspace, Member, PreferenceList, TransferStage
+from kvnode.core.ring.types import VACANT, Consistency, Keyspace, Member, PreferenceList, TransferStage
 from kvproto.formatting import count, listed, size
 
 _STEPS_S = 2.0
@@ -121,6 +124,9 @@ def _lists_before_and_after(
     is empty and a dropped one needs no replicas. If any keyspaces are changing their n, only the
     lists of those keyspaces are returned.
     """
+    if (region := changing_region(after)) and not (after.transfers or after.goals):
+        n = topology.keyspaces[0].n
+        return [owners[:n] for owners in topology.owner_numbers], final_lists(after, region)
     if filling := _filling(after):
         numbers = [(each.n, each.other.n) for each in filling if each.other]
         before = [owners[:n] for n, _ in numbers for owners in after.owner_numbers]
@@ -140,7 +146,7 @@ def _is_estimate(after: Topology) -> bool:
     That is so if the n, r or w of one keyspace among several changes, because disk usage is known
     only for all keyspaces together.
     """
-    return bool(_filling(after)) and len(after.keyspaces) > 1
+    return bool(_filling(after)) and len(after.keyspaces) > 1 and not changing_region(after)
 
 
 def _free(view: ClusterView, number: int) -> int:
@@ -180,8 +186,9 @@ def _warnings(
         yield f"Writes that only {names} held in {count(len(risky), 'partition')} will be lost"
     if lost:
         yield f"Undelivered hints on {names} will be lost"
-    yield from _short_of_owners(after)
-    for keyspace in _filling(topology):
+    yield from _short_regions(after) if after.is_multi_region else _short_of_owners(after)
+    yield from region_warnings(topology, after)
+    for keyspace in () if changing_region(topology) else _filling(topology):
         now = after.keyspace(keyspace.name)
         if now is not None and now.other is None:
             yield (
@@ -217,6 +224,17 @@ def _keyspace_change_warnings(after: Topology, view: ClusterView) -> Iterator[st
         yield "Sizes and times are upper bounds, because they include all keyspaces"
 
 
+def _short_regions(after: Topology) -> Iterator[str]:
+    """Yield a warning for each region that has fewer nodes than replicas."""
+    owners = Counter(member.region for member in after.members if member.owns)
+    for name, replicas, _ in placed_regions(after):
+        if owners[name] < replicas:
+            yield (
+                f"Region {name} has only {owners[name]} of its {replicas} replicas until you add "
+                f"nodes with `kvnode add --region {name}`"
+            )
+
+
 def _short_of_owners(after: Topology) -> Iterator[str]:
     """Yield warnings for keyspaces whose n, r or w exceeds the number of remaining nodes."""
     left = sum(member.owns for member in after.members)
@@ -246,9 +264,12 @@ def _alone_in_their_racks(after: Topology, received: Counter[int]) -> Iterator[s
     """Yield a warning for each node that will replicate everything because it is alone in its
     rack.
     """
-    racks = Counter(member.rack for member in after.members if member.owns)
-    if 1 < len(racks) <= after.replicas < racks.total():
-        for member in after.members:
+    for region in after.regions if after.is_multi_region else placed_regions(after):
+        members = [each for each in after.members if each.region == region.name]
+        racks = Counter(member.rack for member in members if member.owns)
+        if not 1 < len(racks) <= region.replicas < racks.total():
+            continue
+        for member in members:
             if received[member.number] and racks[member.rack] == 1:
                 rack = f"rack {member.rack}" if member.rack else "the unnamed rack"
                 yield f"{member.id} is alone in {rack}, so it gets a replica of every partition"
@@ -256,8 +277,8 @@ def _alone_in_their_racks(after: Topology, received: Counter[int]) -> Iterator[s
 
 def _failure_tolerance(topology: Topology, unreachable: int) -> str:
     """Describe how many further node failures every keyspace tolerates during the move."""
-    least = min(topology.keyspaces, key=_spare)
-    spare = _spare(least)
+    least = min(topology.keyspaces, key=lambda keyspace: _spare(topology, keyspace))
+    spare = _spare(topology, least)
     if spare == 0:
         return f"Tolerates no node failure, as before: keyspace {least.name} needs every replica"
     left = spare - unreachable
@@ -266,9 +287,12 @@ def _failure_tolerance(topology: Topology, unreachable: int) -> str:
     return f"Tolerates {count(left, 'node failure')} during the move"
 
 
-def _spare(keyspace: Keyspace) -> int:
+def _spare(topology: Topology, keyspace: Keyspace) -> int:
     """Return how many replicas a keyspace can lose and still meet r and w, under both its old and
     its new settings.
     """
     sets = [keyspace.numbers, *([keyspace.other] if keyspace.other else [])]
-    return min(n - max(r, w) for n, r, w, _ in sets)
+    spare = [n - max(r, w) for n, r, w, _ in sets]
+    if topology.is_multi_region and any(s.consistency is not Consistency.GLOBAL for s in sets):
+        spare += [(region.replicas - 1) // 2 for region in placed_regions(topology)]
+    return min(spare)

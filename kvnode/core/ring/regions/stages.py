@@ -20,7 +20,7 @@ from kvnode.core.ring.membership import departing
 from kvnode.core.ring.preference_lists import terms_after
 from kvnode.core.ring.regions.layout import arranged, changing_region, placed_regions
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import Keyspace, Member, Region, RegionState, TransferStage
+from kvnode.core.ring.types import Keyspace, Member, PreferenceList, Region, RegionState, TransferStage
 
 
 def step(topology: Topology, view: ClusterView) -> Topology | None:
@@ -54,7 +54,16 @@ def with_state(topology: Topology, name: str, state: RegionState) -> Topology:
     return replace(topology, regions=tuple(regions))
 
 
-def widened(topology: Topology, region: Region) -> Topology:
+def final_lists(topology: Topology, region: Region) -> list[PreferenceList]:
+    """Return the preference lists as they will be once this region has joined or left."""
+    placed = placed_regions(topology)
+    if region.state is RegionState.JOINING:
+        return [*(topology if region in placed else _widened(topology, region)).owner_numbers]
+    staying = [each for each in placed if each != region]
+    return [arranged(each, staying, topology.region_of) for each in topology.owner_numbers]
+
+
+def _widened(topology: Topology, region: Region) -> Topology:
     """Return the topology in which a joining region begins to receive its replicas."""
     nodes = [each for each in topology.members if each.region == region.name and each.owns]
     added = assign((), nodes, partitions=topology.partitions, replicas=region.replicas)
@@ -69,7 +78,7 @@ def widened(topology: Topology, region: Region) -> Topology:
 def _join(topology: Topology, region: Region) -> Topology:
     if region in placed_regions(topology):
         return with_state(topology, region.name, RegionState.JOINED)
-    return widened(topology, region)
+    return _widened(topology, region)
 
 
 def _leave(topology: Topology, region: Region) -> Topology:
