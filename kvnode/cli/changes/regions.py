@@ -77,3 +77,17 @@ def _prompt_for_level(keyspace: str, arguments: Arguments) -> str:
         )
     print(f"Level of keyspace {keyspace} ({choice}): ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip()
+
+
+def _show_lag(region: str, known: kvclient.Topology) -> None:
+    """Print how far the other regions are behind a lost one, which bounds the lost writes."""
+    others = [member.address for member in known.members if member.region != region]
+    statuses = [each for each in admin_rpc.statuses(others).values() if not isinstance(each, str)]
+    links = [link for each in statuses for link in each.region_links if link.region == region]
+    if not links:
+        return
+    lag = terminal.seconds(max(link.lag_ms for link in links) / 1_000)
+    if len(links) < len(others) or any(link.is_lag_partial for link in links):
+        print(f"The lag of region {region} is at least {lag}, so older writes may be missing too")
+    else:
+        print(f"The lag of region {region} is {lag}: all its older writes have arrived")

@@ -26,7 +26,7 @@ from kvproto import kv_pb2
 from tests.support.clients.resp import RespClient, packed
 from tests.support.clients.wire import call, conditional
 from tests.support.processes import upgrade_client
-from tests.support.processes.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, until
+from tests.support.processes.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, grown, until
 from tests.support.processes.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.processes.upgrade_client import KEYS
 
@@ -737,3 +737,23 @@ def test_a_cluster_that_was_refused_a_feed_during_its_upgrade_can_return_to_0_3_
     assert set(versions(nodes).values()) == {"0.3.0"}
     run(trees("0.3.0").client(nodes.seeds, "check", *kinds))
     assert_no_node_crashed(nodes)
+
+
+def test_an_upgraded_cluster_gains_a_region_while_clients_of_0_3_0_work(
+    released: Released, trees: Trees
+) -> None:
+    nodes, old = released("0.3.0", settings=NO_SUSPICION), trees("0.3.0")
+    kinds = ("values", "siblings", "counters", "conditionals")
+    run(old.client(nodes.seeds, "write", *kinds))
+    add = ("region", "add", "us", "--replicas", "1", "--yes")
+    levels = ("--consistency", "global", "--consistency", "carts=local")
+    with grown(nodes), working_client(nodes, old, "old"):
+        for name in nodes.ids:
+            upgrade(nodes, name)
+        assert "Clients before 0.4.0 always use the level global" in run_today(nodes, *add, *levels)
+        run(old.client(nodes.seeds, "check", *kinds))
+        with kvclient.Client(nodes.seeds, region="us", timeout=60) as db:
+            upgrade_client.run(db, "check", kinds)
+            assert db.topology.keyspaces["carts"].consistency == "local"
+            assert {each.n for each in db.topology.keyspaces.values()} == {4}
+        assert_no_node_crashed(nodes)
