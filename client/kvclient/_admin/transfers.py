@@ -85,7 +85,9 @@ class Transfers:
     @property
     def is_over(self) -> bool:
         """Whether rebalancing is complete."""
-        return not (self.altering or self.partitions or self.joining or self.leaving or self.regions)
+        return not (
+            self.altering or self.partitions or self.joining or self.leaving or self.regions
+        )
 
     @property
     def copies(self) -> int:

@@ -301,7 +301,9 @@ COMMANDS = {
         ),
     ),
     "region add": Command("Add a region with its nodes.", "changes.regions:add", _add_region),
-    "region remove": Command("Remove a region with its nodes.", "changes.regions:remove", _remove_region),
+    "region remove": Command(
+        "Remove a region with its nodes.", "changes.regions:remove", _remove_region
+    ),
     "keyspace list": Command(
         "List the keyspaces and their settings.", "changes.keyspaces:show", _listing
     ),

@@ -110,7 +110,9 @@ def _plan_and_apply(
     interrupts.set_outcome(interrupts.NOTHING_CHANGED)
     found = _show_plan(parts, client)
     if not arguments.yes:
-        is_grave = any(each.HasField("recover") or each.remove_region.lost for each in found.changes)
+        is_grave = any(
+            each.HasField("recover") or each.remove_region.lost for each in found.changes
+        )
         confirmation.require(client.topology.name if is_grave else "")
     transfers.expect_change(arguments, "transfers")
     # Set this before the request, because the new nodes may have joined even if the command is
@@ -183,7 +185,9 @@ def _declared_lost(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -
     return {node for node, is_lost in _departures(changes, known) if is_lost}
 
 
-def _departures(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> list[tuple[str, bool]]:
+def _departures(
+    changes: Sequence[kv_pb2.Change], known: kvclient.Topology
+) -> list[tuple[str, bool]]:
     """Return each node that is removed or replaced, and whether it is declared lost."""
     departures = [
         change.replace_node if change.HasField("replace_node") else change.remove_node
@@ -265,7 +269,11 @@ def _parse_changes(parts: Sequence[Sequence[str]]) -> list[kv_pb2.Change]:
 def _is_already_member(change: kv_pb2.Change, known: kvclient.Topology) -> bool:
     """Return whether a change adds a node that is already a member at that address."""
     wanted = change.add_node
-    return any((each.id, each.address) == (wanted.id, wanted.address) and wanted.region in ("", each.region) for each in known.members)
+    return any(
+        (each.id, each.address) == (wanted.id, wanted.address)
+        and wanted.region in ("", each.region)
+        for each in known.members
+    )
 
 
 def _is_done(change: kv_pb2.Change, known: kvclient.Topology) -> bool:

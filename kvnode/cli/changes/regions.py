@@ -70,7 +70,9 @@ def _levels(arguments: Arguments, known: kvclient.Topology) -> dict[str, str]:
 
 
 def _prompt_for_level(keyspace: str, arguments: Arguments) -> str:
-    choice = "local waits for one region, global for a majority of all replicas, each for every region"
+    choice = (
+        "local waits for one region, global for a majority of all replicas, each for every region"
+    )
     if arguments.yes or sys.stdin is None or not terminal.is_terminal(sys.stdin):
         raise UsageError(
             f"choose the level of keyspace {keyspace} with --consistency [KEYSPACE=]LEVEL: {choice}"

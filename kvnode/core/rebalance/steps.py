@@ -59,9 +59,9 @@ def due(topology: Topology, view: ClusterView) -> Topology | None:
     """
     if not is_moving(topology):
         return None
-    if topology.altering and (following := replication_change.step(topology, view)) is not None:
-        return following
     if (following := stages.step(topology, view)) is not None:
+        return following
+    if topology.altering and (following := replication_change.step(topology, view)) is not None:
         return following
     rows = PreferenceLists(topology, topology.epoch + 1)
     _end_stages(topology, view, rows)

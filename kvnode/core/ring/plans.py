@@ -25,7 +25,14 @@ from kvnode.core.ring.regions.stages import final_lists
 from kvnode.core.ring.regions.warnings import region_warnings
 from kvnode.core.ring.targets import at_risk
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT, Consistency, Keyspace, Member, PreferenceList, TransferStage
+from kvnode.core.ring.types import (
+    VACANT,
+    Consistency,
+    Keyspace,
+    Member,
+    PreferenceList,
+    TransferStage,
+)
 from kvproto.formatting import count, listed, size
 
 _STEPS_S = 2.0

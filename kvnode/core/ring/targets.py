@@ -20,6 +20,7 @@ from kvnode.core.ring.assignment.regions import assign_regions
 from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.preference_lists import PreferenceLists
+from kvnode.core.ring.quorums import Quorum, region_quorums
 from kvnode.core.ring.regions.layout import arranged, placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import (
@@ -27,6 +28,7 @@ from kvnode.core.ring.types import (
     Member,
     OwnerTerm,
     PreferenceList,
+    RegionState,
     Transfer,
     TransferStage,
 )
@@ -152,7 +154,8 @@ def _set_targets(lists: PreferenceLists, wanted: Sequence[PreferenceList]) -> No
 def at_risk(topology: Topology, lost: Mapping[int, Member]) -> list[int]:
     """Return the partitions in which the lost members may have held every copy of a write.
 
-    An acknowledged write is on w owners, and pending replicas may not have it yet.
+    An acknowledged write is on w owners or on a majority in one region, and pending replicas may
+    not have it yet.
     """
     return [
         partition
@@ -181,11 +184,13 @@ def _check_losses(topology: Topology, lost: Mapping[int, Member]) -> None:
 def _is_at_risk(topology: Topology, partition: int, lost: Mapping[int, Member]) -> bool:
     owners = topology.owner_numbers[partition]
     unsure = {VACANT, *lost, *topology.pending_replicas(partition)}
-    return any(
-        any(number in lost for number in owners[: keyspace.n])
-        and sum(number in unsure for number in owners[: keyspace.n]) >= keyspace.w
-        for keyspace in topology.keyspaces
-    )
+    quorums = [Quorum(owners[: keyspace.n], keyspace.w) for keyspace in topology.keyspaces]
+    regional = region_quorums(topology, owners)
+    for region in topology.regions:
+        if region.name in regional and region.state is not RegionState.JOINING:
+            nodes, needed = regional[region.name]
+            quorums.append(Quorum(arranged(nodes, [region], topology.region_of), needed))
+    return any(each.count(lost) and each.count(unsure) >= each.needed for each in quorums)
 
 
 def _replace_lost(

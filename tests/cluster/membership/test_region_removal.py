@@ -25,7 +25,9 @@ def start_in_regions(cluster: Callable[..., Nodes], *names: str) -> Nodes:
     settings = replace(
         usual,
         regions=tuple(Region(name, names.count(name)) for name in dict.fromkeys(names)),
-        nodes=tuple(replace(node, region=name) for node, name in zip(usual.nodes, names, strict=True)),
+        nodes=tuple(
+            replace(node, region=name) for node, name in zip(usual.nodes, names, strict=True)
+        ),
         keyspaces=tuple(replace(each, n=n, r=n // 2 + 1, w=n // 2 + 1) for each in usual.keyspaces),
     )
     nodes.local.describe(config.render(settings))
@@ -41,7 +43,9 @@ def remove(nodes: Nodes, region: str, *flags: str) -> str:
     return printed
 
 
-def test_one_command_removes_a_lost_region_without_a_majority(cluster: Callable[..., Nodes]) -> None:
+def test_one_command_removes_a_lost_region_without_a_majority(
+    cluster: Callable[..., Nodes],
+) -> None:
     nodes = start_in_regions(cluster, "eu", "eu", "us", "us")
     with nodes.client("n3", timeout=60) as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
@@ -62,7 +66,9 @@ def test_one_command_removes_a_lost_region_without_a_majority(cluster: Callable[
         assert "removed" in nodes.log("n1")
 
 
-def test_a_majority_removes_a_lost_region_and_then_a_healthy_one(cluster: Callable[..., Nodes]) -> None:
+def test_a_majority_removes_a_lost_region_and_then_a_healthy_one(
+    cluster: Callable[..., Nodes],
+) -> None:
     nodes = start_in_regions(cluster, "eu", "us", "ap")
     with nodes.client("n1", timeout=60) as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))

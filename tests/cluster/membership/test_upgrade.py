@@ -26,7 +26,14 @@ from kvproto import kv_pb2
 from tests.support.clients.resp import RespClient, packed
 from tests.support.clients.wire import call, conditional
 from tests.support.processes import upgrade_client
-from tests.support.processes.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, grown, until
+from tests.support.processes.nodes import (
+    NO_SUSPICION,
+    PATIENT_CLIENT,
+    Nodes,
+    finished,
+    grown,
+    until,
+)
 from tests.support.processes.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.processes.upgrade_client import KEYS
 

@@ -20,13 +20,26 @@ from kvnode.core.ring.membership import departing
 from kvnode.core.ring.preference_lists import terms_after
 from kvnode.core.ring.regions.layout import arranged, changing_region, placed_regions
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import Keyspace, Member, PreferenceList, Region, RegionState, TransferStage
+from kvnode.core.ring.types import (
+    Keyspace,
+    Member,
+    PreferenceList,
+    Region,
+    RegionState,
+    TransferStage,
+)
 
 
 def step(topology: Topology, view: ClusterView) -> Topology | None:
     """Return the next topology if a region's next step is due, or else None."""
     region = changing_region(topology)
-    if region is None or topology.altering or topology.transfers:
+    if region is None:
+        return None
+    epoch = topology.epoch + 1
+    if not region.replicas and topology.keyspaces[0].stage is TransferStage.HANDING_OVER:
+        remaining = tuple(each for each in topology.regions if each.replicas)
+        return replace(topology, epoch=epoch, regions=remaining)
+    if topology.altering or topology.transfers:
         return None
     if topology.goals or topology.is_paused or absent_members(topology, view):
         return None
@@ -34,7 +47,6 @@ def step(topology: Topology, view: ClusterView) -> Topology | None:
     following = advance(topology, region)
     if following == topology:
         return None
-    epoch = topology.epoch + 1
     terms = terms_after(topology, topology.terms, following.owner_numbers, {}, epoch)
     return replace(following, epoch=epoch, terms=terms)
 
@@ -87,10 +99,10 @@ def _leave(topology: Topology, region: Region) -> Topology:
         lists = tuple(arranged(each, placed, topology.region_of) for each in topology.owner_numbers)
         keyspaces = _filling(topology, n - region.replicas)
         return replace(topology, owner_numbers=lists, keyspaces=keyspaces)
-    if any(keyspace.r > n // 2 + 1 for keyspace in topology.keyspaces):
-        # After a region's loss, an earlier write may be on only n - r + 1 replicas. Stating that
-        # as the old w makes all replicas compare. New writes still need the new w, a majority.
-        keyspaces = tuple(replace(each, w=n - each.r + 1) for each in _filling(topology, n))
+    if not region.replicas:
+        # After a region's loss, an earlier write may be on only one replica. Stating that as the
+        # old w makes all replicas compare. New writes still need the new w, a majority.
+        keyspaces = tuple(replace(each, w=1) for each in _filling(topology, n))
         return replace(topology, keyspaces=keyspaces)
     if region.name in topology.region_of.values():
         members = (departing(m) if m.region == region.name else m for m in topology.members)

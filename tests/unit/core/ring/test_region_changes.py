@@ -118,6 +118,20 @@ def test_after_a_regions_loss_reads_ask_every_survivor_until_they_have_compared(
     assert_layout(run(held), eu=3)
 
 
+def test_survivors_compare_even_if_the_loss_leaves_the_majority_unchanged():
+    held = run(cluster(eu=3, us=3, ap=1), RemoveRegion("ap", True, True), proven=())
+    assert held.region("ap") and held.altering
+    assert_layout(run(held), eu=3, us=3)
+
+
+def test_a_plan_counts_the_new_replicas_and_names_the_losses_that_the_cluster_survives():
+    topology = cluster(eu=3, us=3)
+    found = plan(topology, addition("ap", 1, 1), view_of(topology))
+    assert (found.copies, found.copies_total) == (8, 56)
+    survived = "global requests, conditional calls and topology changes keep working"
+    assert sum(survived in warning for warning in found.warnings) == 3
+
+
 def test_removing_a_lost_region_is_a_recovery_only_without_a_majority():
     assert is_recovery(with_recovery([LOSE_US], cluster(eu=3, us=3), {}))
     assert not is_recovery(with_recovery([LOSE_US], cluster(eu=3, us=3, ap=1), {}))
@@ -147,6 +161,7 @@ def test_a_lost_nodes_positions_are_filled_only_from_its_region():
         ([AddNode("x", "x:1")], "needs --region"),
         ([RemoveNode("us0")], "left with 2 nodes"),
         ([RemoveNode(f"us{at}", True, True) for at in range(3)], "kvnode region remove us"),
+        ([RemoveNode("us0", lost=True), RemoveNode("us1", lost=True)], "--accept-loss"),
         ([RemoveRegion("ap")], "not a region"),
         ([RemoveRegion("eu")], "--home us"),
         ([RemoveRegion("eu", home="eu")], "must be a remaining region"),
