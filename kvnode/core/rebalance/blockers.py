@@ -13,7 +13,7 @@ from kvnode.core.rebalance.steps import BlockReason, TransferBlocker, openings
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
-from kvnode.core.ring.regions.layout import changing_region, placed_regions
+from kvnode.core.ring.region_layout import changing_region, placed_regions
 from kvnode.core.ring.regions.stages import absent_members
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, Keyspace, TransferStage

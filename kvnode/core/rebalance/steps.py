@@ -30,8 +30,8 @@ from kvnode.core.constants import DEPARTED_MAX, TRANSFER_ROOM, TRANSFER_WINDOW_B
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists, terms_after
+from kvnode.core.ring.region_layout import changing_region
 from kvnode.core.ring.regions import stages
-from kvnode.core.ring.regions.layout import changing_region
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import (
     VACANT,

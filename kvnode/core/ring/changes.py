@@ -33,7 +33,7 @@ from kvnode.core.ring.membership import SetNode as SetNode
 from kvnode.core.ring.membership import SteerTransfers as SteerTransfers
 from kvnode.core.ring.membership import TransferAction as TransferAction
 from kvnode.core.ring.preference_lists import terms_after
-from kvnode.core.ring.regions.layout import changing_region
+from kvnode.core.ring.region_layout import changing_region
 from kvnode.core.ring.regions.requests import AddRegion as AddRegion
 from kvnode.core.ring.regions.requests import (
     RegionChange,

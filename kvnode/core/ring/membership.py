@@ -20,7 +20,7 @@ from typing import NamedTuple, assert_never
 
 from kvnode.core.constants import NODES_MAX
 from kvnode.core.ring.errors import InvalidChange, UnknownName
-from kvnode.core.ring.regions.layout import placed_regions
+from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Member, MemberState, NodeId, RegionState
 from kvproto.formatting import count, listed

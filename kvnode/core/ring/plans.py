@@ -20,7 +20,7 @@ from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
-from kvnode.core.ring.regions.layout import changing_region, placed_regions
+from kvnode.core.ring.region_layout import changing_region, placed_regions
 from kvnode.core.ring.regions.stages import final_lists
 from kvnode.core.ring.regions.warnings import region_warnings
 from kvnode.core.ring.targets import at_risk

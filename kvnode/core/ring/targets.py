@@ -21,7 +21,7 @@ from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.quorums import Quorum, region_quorums
-from kvnode.core.ring.regions.layout import arranged, placed_regions
+from kvnode.core.ring.region_layout import arranged, placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import (
     VACANT,

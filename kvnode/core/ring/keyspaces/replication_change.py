@@ -24,7 +24,7 @@ from kvnode.core.ring.counting import late_in_a_region
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import terms_after
-from kvnode.core.ring.regions.layout import changing_region
+from kvnode.core.ring.region_layout import changing_region
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, Keyspace, ReplicationSettings, TransferStage
 

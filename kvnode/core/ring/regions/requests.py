@@ -12,7 +12,7 @@ from typing import NamedTuple
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.keyspaces.replication_change import cancelled
 from kvnode.core.ring.preference_lists import PreferenceLists
-from kvnode.core.ring.regions.layout import (
+from kvnode.core.ring.region_layout import (
     arranged,
     changing_region,
     placed_regions,
@@ -93,13 +93,13 @@ def reverted(topology: Topology) -> Topology:
 
     The keyspaces' changes must have been cancelled before.
     """
-    region = changing_region(topology)
-    if region is None or topology.altering:
-        return topology
-    is_placed = region in placed_regions(topology)
-    return with_state(
-        topology, region.name, RegionState.JOINED if is_placed else RegionState.LEAVING
-    )
+    placed = {region.name for region in placed_regions(topology)}
+    for region in topology.regions:
+        if region.name not in placed:
+            topology = with_state(topology, region.name, RegionState.LEAVING)
+        elif not topology.altering:
+            topology = with_state(topology, region.name, RegionState.JOINED)
+    return topology
 
 
 def check_regions_joined(topology: Topology, action: str) -> None:

@@ -18,7 +18,7 @@ from kvnode.core.ring.assignment.ownership import assign
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.membership import departing
 from kvnode.core.ring.preference_lists import terms_after
-from kvnode.core.ring.regions.layout import arranged, changing_region, placed_regions
+from kvnode.core.ring.region_layout import arranged, changing_region, placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import (
     Keyspace,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from kvnode.core.ring.regions.layout import total_replicas
+from kvnode.core.ring.region_layout import total_replicas
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Consistency, RegionState
 from kvproto.formatting import listed
