@@ -28,6 +28,7 @@ SAFE = {
     "omit --base-port, or choose another directory": "the cluster that is there is not touched",
     "omit --config, or choose another directory": "the cluster that is there is not touched",
     "to the existing nodes, run `kvnode remove {}`": "its copies go to others before it leaves",
+    "or run `kvnode region remove {}`": "the other regions get its writes before it leaves",
     "only if its disk is permanently lost, run `kvnode remove {} --lost`": (
         "refused if other nodes lack its data"
     ),

@@ -89,7 +89,7 @@ def _add_region(parser: Parser) -> None:
     flags.cluster(parser)
     parser.add_argument("name", metavar="NAME", help="the new region")
     parser.add_argument(
-        "--replicas", type=integer(1, _REPLICAS_MAX), metavar="N",
+        "--replicas", type=integer("a number of replicas", 1, _REPLICAS_MAX), metavar="N",
         help="the region's replicas of each key (default: 3, or its number of nodes if less)",
     )  # fmt: skip
     parser.add_argument(
