@@ -670,9 +670,12 @@ class Coordinator:
         peer, which would notice an outdated data directory.
         """
         op = self._ops.table.get(op_id)
-        if not isinstance(op, ReadOp) or len(op.owners) < 2:
+        if not isinstance(op, ReadOp):
             return False
-        return op.request.r + op.request.keyspace.w > len(op.owners)
+        request, n = op.request, len(op.owners)
+        if n < len(self._ops.owners(request.key, request.keyspace.n)):
+            return request.r + n // 2 + 1 > n  # The read is local, and so is the w that it meets.
+        return n > 1 and request.r + request.keyspace.w > n
 
 
 def _majorities_first(nearest: list[NodeNumber], regions: Sequence[Quorum]) -> list[NodeNumber]:

@@ -124,8 +124,8 @@ class CounterBase(NamedTuple):
     from the counter. None if the put's coordinator did not know that the key was a counter.
     """
     is_sure: bool = False
-    """Whether the totals in `cut` were read from r replicas, and so include every increment that
-    was acknowledged before the put began.
+    """Whether the totals in `cut` were read from a quorum, and so include every earlier increment
+    that a read at the put's consistency level must see.
     """
     touched: int = 0
     """The timestamp of the touch (TTL update) that set the expiry, or 0 if there was none."""

@@ -21,6 +21,7 @@ from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.types import Consistency, RegionState, Transfer, TransferStage
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import decode
+from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
 from kvnode.core.writes.touch import Touch
 from tests.support.core.cluster import Cluster, nothing
@@ -243,3 +244,20 @@ def test_a_session_whose_write_is_out_of_reach_learns_in_which_region(is_detecte
     cluster.advance(0 if is_detected else 6)
     assert cluster.results[get.id].code is ErrorCode.UNAVAILABLE
     assert "replicas in region eu did not respond" in cluster.results[get.id].message
+
+
+def test_the_only_replica_of_a_region_answers_only_after_it_has_met_a_peer():
+    cluster = regions({"eu": 2, "us": 1})
+    cluster.put(KEY, b"v", scope=US)
+    cluster.restart(3, is_connected=False)
+    assert cluster.get(KEY, scope=US).code is ErrorCode.UNAVAILABLE
+    cluster.heal()
+    assert cluster.get(KEY, scope=US).value == b"v"
+
+
+def test_an_increment_prefers_the_first_replica_of_its_own_region():
+    cluster = regions()
+    first, second, _ = cluster.replicas(KEY, "us")
+    increment = Increment(b"1", 0, prefers_first_replica=True)
+    cluster.send(cluster.write_request(increment, scope=US), to=second)
+    assert [each.receiver for each in cluster.sent] == [first]
