@@ -28,7 +28,7 @@ from kvnode.core.ring.topology import AppliedChange, Keyspace
 from kvnode.core.settings import Limits
 from tests.sim.checks.handing_on import drain_a_voter
 from tests.sim.checks.healing import describe_differences, end_well, let_end, wait_until
-from tests.sim.checks.history import OK
+from tests.sim.checks.history import OK, Level
 from tests.sim.checks.invariants import check_bounds, check_core, check_phase
 from tests.sim.checks.story import Broken
 from tests.sim.workloads import knobs
@@ -142,6 +142,8 @@ class Running:
         self.world = Cluster(
             plan.seed,
             nodes=plan.nodes,
+            regions=plan.regions,
+            distance_us=plan.distance_us,
             keyspaces=plan.keyspaces,
             limits=Limits(**plan.limits),  # type: ignore[arg-type]
         )
@@ -154,7 +156,7 @@ class Running:
         self._bounds = knobs.client_bounds(plan.knobs)
         self._set_up_links()
         self.clients = [
-            Client(self.world, number, lag_ms=each.lag_ms, bounds=self._bounds)
+            Client(self.world, number, lag_ms=each.lag_ms, region=each.region, bounds=self._bounds)
             for number, each in enumerate(plan.clients)
         ]
         self.workloads = Workloads(self.world, self.clients)
@@ -304,10 +306,31 @@ class Running:
             return False
         if item.kind in CONDITIONAL_KINDS:
             return self._can_decide(item, partition)
+        if self.plan.regions:
+            return self._has_quorums(item, partition)
         if not self._can_go_by_both(item, partition):
             return False
         can_write = item.kind == "get" or self._can_write(item)
         return can_write and (item.kind in _BLIND or self._can_read(item, partition))
+
+    def _has_quorums(self, item: Operation, partition: Partition) -> bool:
+        """Return whether the core's proven replicas meet an operation's level."""
+        world, key = self.world, storage_key(item.keyspace, item.key.encode())
+        level = Level(item.consistency, self.clients[item.client].region)
+        if len(world.topology.regions) < 2:
+            level = Level("global")
+        proven = {
+            node
+            for node in self._core
+            if (incarnation := world.hosts[node].incarnation) is not None
+            and incarnation.replica.proofs.is_proven(partition)
+        }
+        needs = world.watch.levels.needs(world.topology, key, level)
+        is_changing = self._keyspace_of(item).other or self._held_beside(item)
+        return all(
+            len(proven.intersection(row)) >= (max(needed, len(row)) if is_changing else needed)
+            for row, needed in needs
+        )
 
     def _can_decide(self, item: Operation, partition: Partition) -> bool:
         """Return whether the core has a Paxos quorum of replicas that may take part in a round.
@@ -332,7 +355,7 @@ class Running:
             return False  # the request is invalid
         if keyspace.other is None:
             return True
-        n, r, w = keyspace.other
+        n, r, w, _ = keyspace.other
         held = {*topology.current_replicas(partition, n)}.intersection(self._core)
         return len(held) >= max(r, w, min(item.r or 0, n))
 

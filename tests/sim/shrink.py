@@ -112,7 +112,7 @@ class Shrinking:
                 yield replace(self.plan, keyspaces=kept)
         least = max(keyspace.n for keyspace in self.plan.keyspaces)
         named = max(_nodes_named(self.plan), default=0)
-        for nodes in range(max(least, named), self.plan.nodes):
+        for nodes in () if self.plan.regions else range(max(least, named), self.plan.nodes):
             yield replace(
                 self.plan, nodes=nodes, core=tuple(n for n in self.plan.core if n <= nodes)
             )

@@ -26,8 +26,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import GetResult, NodeNumber, PutResult
-from kvnode.core.ring.topology import Resolve
+from kvnode.core.messages import ClientWrite, GetResult, NodeNumber, PutResult
+from kvnode.core.ring.topology import Resolve, Topology
+from tests.sim.checks.levels import Need
 from kvnode.core.versions.duplicates import CLIENT_BYTES, CLIENTS_MAX, EXPLICIT_MAX, WriteIdentity
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, covers
 from tests.sim.checks.excuses import Excuse, Finding, Granted
@@ -60,14 +61,14 @@ class Answers:
     # ---- when a node responds ------------------------------------------------------------------
 
     def on_put_result(
-        self, node: NodeNumber, write: Write, write_id: bytes, w: int, result: PutResult
+        self, node: NodeNumber, write: Write, put: ClientWrite, result: PutResult
     ) -> None:
         """Check that an acknowledged write is on w replicas of each preference list.
 
         The lists are those that the coordinator knows. A replica rejects requests from an older
         topology than its own, so no acknowledging replica knew a newer one.
         """
-        key = write.key
+        key, write_id = write.key, put.write_id
         keyspace = self._cluster.keyspace_of(key)
         dots = list(self._write_outcomes.dots.get(write_id, ()))
         beside = self._cluster.holders(key, node)
@@ -75,11 +76,16 @@ class Answers:
         def filled(row: Sequence[NodeNumber]) -> int:
             return self._watch.slots.filled(key, write_id, row, result.acked, beside)
 
-        needs = self._cluster.needs(key, node, w)
+        def needs_in(topology: Topology) -> list[Need]:
+            if len(topology.regions) > 1:
+                return self._watch.levels.needs(topology, key, self._watch.levels.of(key, put))
+            return self._cluster.needs(key, node, put.w, topology)
+
+        needs = needs_in(self._cluster.known_to(node))
         before = self._cluster.hosts[node].known_before
         if before is not None and any(filled(row) < most for row, most in needs):
             # the topology changed just after the response was decided
-            needs = self._cluster.needs(key, node, w, before)
+            needs = needs_in(before)
         for row, w in needs:
             if filled(row) < w:
                 message = f"{brief_value(write.value)} is acknowledged with w={w} by {result.acked}"
@@ -176,7 +182,8 @@ class Answers:
         finding = finding or self._check_expiry(read, candidates, known_by_us, granted)
         if finding is not None or self._may_be_stale(history, read, granted):
             return finding
-        is_exempt = partial(self._may_be_missed, read, granted) if granted else None
+        may_miss = granted or self._cluster.born.regions
+        is_exempt = partial(self._may_be_missed, read, granted) if may_miss else None
         writes, required = history.before(read.began_us, is_exempt)
         if not writes:
             return None
@@ -193,7 +200,7 @@ class Answers:
         if Excuse.SMALL_QUORUMS in granted:
             # Consider every n, r and w that the keyspace has had, since they may have changed.
             numbers = self._cluster.numbers_of(read.key)
-            if any((read.r or r) + w <= n for n, r, w in numbers):
+            if any((read.r or r) + w <= n for n, r, w, _ in numbers):
                 return True
         # A fallback node counts towards r only if it holds a hint for the key.
         return (
@@ -205,6 +212,7 @@ class Answers:
     def _may_be_missed(self, read: Read, granted: Granted, write: Write) -> bool:
         """Return whether a read may miss an acknowledged write, because of where that is stored."""
         return (
+            not self._watch.levels.sees(read.key, read.level, write.level) or
             (Excuse.SMALL_QUORUMS in granted and write.is_weak)
             or (Excuse.SLOPPY_STALE_READ in granted and self._may_be_a_hint(write, read.began_us))
             or self._watch.may_be_lost(write, granted)
@@ -220,7 +228,7 @@ class Answers:
         """Return whether a write may survive a plain put that began after it was acknowledged."""
         key = write.key
         if Excuse.SMALL_QUORUMS in granted and (
-            write.is_weak or any(2 * w <= n for n, _, w in self._cluster.numbers_of(key))
+            write.is_weak or any(2 * w <= n for n, _, w, _ in self._cluster.numbers_of(key))
         ):
             return True
         if Excuse.EMPTY_REPLICA_ACK in granted and self._watch.of(key).has_lost_disk_between(
@@ -229,14 +237,19 @@ class Answers:
             return True
         if Excuse.LATE_DUPLICATE in granted and self._has_forgotten_duplicate(write, later):
             return True
-        used_fallback = write.used_fallback or later.used_fallback
+        are_apart = self._are_apart(write, later)
         if Excuse.SLOW_CLIENT_CLOCK in granted and _is_stamped_behind(later, write):
-            return later.may_lose or used_fallback
+            return later.may_lose or are_apart
         return (
             Excuse.REPLACED_ON_FALLBACKS in granted
-            and used_fallback
+            and are_apart
             and self._was_replaced_by_context(later)
         )
+
+    def _are_apart(self, write: Write, later: Write) -> bool:
+        """Return whether the quorums of two writes may have had no node in common."""
+        is_seen = self._watch.levels.sees(write.key, later.level, write.level)
+        return write.used_fallback or later.used_fallback or not is_seen
 
     def _has_forgotten_duplicate(self, write: Write, later: Write) -> bool:
         """Return whether a retried write has a copy that a later put did not meet, and so many
@@ -263,6 +276,8 @@ class Answers:
 
     def _must_know_touches(self, history: KeyHistory, read: Read, granted: Granted) -> bool:
         """Return whether a read must reflect every touch that ended before it began."""
+        if history.touches and self._watch.levels.has_local_calls(read.key):
+            return False
         if not history.touches or not granted:
             return True
         return not (
@@ -318,7 +333,7 @@ class Answers:
         return not (
             Excuse.OWN_WRITE_RETURNS in granted
             and write.is_explicit
-            and (write.used_fallback or later.used_fallback)
+            and self._are_apart(write, later)
             and not is_seen_by([later], self._watch.dots_of(write))
             and self._was_replaced_by_context(later)
         )

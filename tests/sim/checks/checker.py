@@ -59,9 +59,10 @@ from tests.sim.checks.history import FAILED as FAILED
 from tests.sim.checks.history import NOT_APPLIED as NOT_APPLIED
 from tests.sim.checks.history import OK as OK
 from tests.sim.checks.history import UNCERTAIN as UNCERTAIN
-from tests.sim.checks.history import KeyHistory, is_seen_by
+from tests.sim.checks.history import KeyHistory, Level, is_seen_by
 from tests.sim.checks.history import Read as Read
 from tests.sim.checks.history import Write as Write
+from tests.sim.checks.levels import Levels
 from tests.sim.checks.slots import Slots
 from tests.sim.checks.steps import Steps, hint_of, loser_of
 from tests.sim.checks.stores import Held, Stores, WriteOutcomes
@@ -116,6 +117,7 @@ class Watch:
         self.write_outcomes = WriteOutcomes()
         self.writes_by_id: dict[bytes, Write] = {}
         self.slots = Slots()
+        self.levels = Levels(cluster)
         self.steps = Steps(cluster, self)
         self.answers = Answers(cluster, self)
         self.conditional = ConditionalChecks(cluster)
@@ -222,6 +224,9 @@ class Watch:
                 self._on_given_up(node, start, end)
             self.stores.empty(node, family, start, end)
         self.hinted.update(KEY_IN[family](name) for family, name in last if family is Family.HINTS)
+        for (family, name), data in last.items():
+            if family is Family.HINTS and data is not None:
+                self.levels.on_hint(node, *split_hint_key(name))
         unchecked = [
             place for place, data in last.items() if self._is_unchecked(node, *place, data)
         ]
@@ -313,7 +318,7 @@ class Watch:
             put = self._sent_on.get((target, message.id))
             write = None if put is None else self.writes_by_id.get(put.write_id)
             if put is not None and write is not None and not self._cluster.is_unchecked(put.key):
-                self.answers.on_put_result(source, write, put.write_id, put.w, message)
+                self.answers.on_put_result(source, write, put, message)
                 self._judged.add((target, message._replace(id=0)))
 
     def _note_unproven(self, incarnation: Node) -> None:
@@ -341,6 +346,7 @@ class Watch:
                     self.of(write.key).expiring[write] = None
         else:
             read = Read(request.key, self._cluster.now_us, r=request.r)
+            read.level = self.levels.of(request.key, request)
         self._open_requests[node, session, request.id] = (request, read, self._cluster.now_us)
 
     def on_answer(self, node: NodeNumber, session: int, result: Result) -> None:
@@ -359,7 +365,7 @@ class Watch:
                 self.acknowledgements.append((write, at_us, self._cluster.now_us))
                 self.answers.on_acknowledged(write, request.write_id, result)
                 if (node, result._replace(id=0)) not in self._judged:
-                    self.answers.on_put_result(node, write, request.write_id, request.w, result)
+                    self.answers.on_put_result(node, write, request, result)
         elif read is not None and isinstance(result, GetResult) and not result.digest:
             self.answers.on_get_result(node, read, result)
         elif read is not None and isinstance(result, GetResult) and result.value is not None:
@@ -468,7 +474,7 @@ class Watch:
         """Return whether a granted excuse allows the loss of an acknowledged write."""
         if Excuse.PERIODIC_DURABILITY in granted and write in self.of(write.key).unsynced_lost:
             return True
-        return self._may_be_destroyed(write.key, write.began_us, granted, w=write.w)
+        return self._may_be_destroyed(write.key, write.began_us, granted, w=write.w, level=write.level)
 
     def may_be_lost_since(self, key: StorageKey, began_us: int, granted: Granted) -> bool:
         """Like `may_be_lost`, but for an increment, whose versions the checker cannot identify."""
@@ -478,11 +484,13 @@ class Watch:
         return self._may_be_destroyed(key, began_us, granted, w=0)
 
     def _may_be_destroyed(
-        self, key: StorageKey, began_us: int, granted: Granted, *, w: int
+        self, key: StorageKey, began_us: int, granted: Granted, *, w: int, level: Level | None = None
     ) -> bool:
         """Return whether every disk that held a write may have failed since the write began."""
         if Excuse.ALL_COPIES_LOST not in granted:
             return False
+        if self.levels.may_be_lost(key, began_us, level):
+            return True
         failed_us = max([self.damaged_us, *self.of(key).losses_us])
         if self.is_unsafe:  # damage to a log, or a restored image, takes effect at the next start
             return began_us <= max(failed_us, self.started_us)

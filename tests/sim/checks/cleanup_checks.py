@@ -284,10 +284,11 @@ class CleanupChecks:
         if watch.healed_us is not None and watch.healed_us <= shown.began_us:
             return False
         unproven_us = watch.unproven_us.get(cluster.partition_of(key), -1)
-        is_small = any(2 * w <= n or r + w <= n for n, r, w in cluster.numbers_of(key))
+        is_small = any(2 * w <= n or r + w <= n for n, r, w, _ in cluster.numbers_of(key))
         is_sloppy = key in watch.hinted or watch.of(key).fallback_read_us >= shown.began_us
         return (
             (Excuse.SMALL_QUORUMS in granted and is_small)
+            or watch.levels.has_local_calls(key)
             or (Excuse.SLOPPY_STALE_READ in granted and is_sloppy)
             or (Excuse.EMPTY_REPLICA_ACK in granted and unproven_us >= shown.began_us)
         )

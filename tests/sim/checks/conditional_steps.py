@@ -192,7 +192,7 @@ class ConditionalSteps:
             topology.transfer(partition),
         )
         for row in (topology.owner_numbers[partition], *([transfer.owners] if transfer else ())):
-            for n, r, w in filter(None, (keyspace.numbers, keyspace.other)):
+            for n, r, w, _ in filter(None, (keyspace.numbers, keyspace.other)):
                 replicas = {*row[:n]} - {VACANT}
                 needed = min(len(replicas), max(r, w, len(row[:n]) // 2 + 1))
                 if len(replicas & nodes) < needed:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey
 from tests.sim.checks.excuses import Excuse, Finding, Granted
-from tests.sim.checks.history import NOT_APPLIED, OK
+from tests.sim.checks.history import NOT_APPLIED, OK, Level
 from tests.sim.world.keys import storage_key
 
 if TYPE_CHECKING:
@@ -39,6 +39,7 @@ class Added:
     began_us: int
     ended_us: int = 0
     outcome: str | None = None
+    level: Level = field(default_factory=Level)
 
 
 @dataclass(slots=True)
@@ -57,13 +58,17 @@ class Counters:
             one.outcome = OK
             return one
         known.append(one)
-        client.add(key.encode(), one.by, keyspace=keyspace, timeout_us=timeout_us, then=self._ended)
+        name = storage_key(keyspace, key.encode())
+        one.level = self.world.watch.levels.begin(name, "", client.region)
+        then = partial(self._ended, client)
+        client.add(key.encode(), one.by, keyspace=keyspace, timeout_us=timeout_us, then=then)
         return one
 
-    def _ended(self, keyspace: str, key: str, by: int, outcome: str | None, number: bytes) -> None:
+    def _ended(self, client: Client, keyspace: str, key: str, by: int, outcome: str | None, number: bytes) -> None:
         known = self.added[keyspace, key]
         one = next(each for each in known if each.by == by)
         one.outcome, one.ended_us = outcome, self.world.now_us
+        one.level = client.level_at_end(one.level, one.began_us)
         if outcome != OK:
             return
         name = storage_key(keyspace, key.encode())
@@ -84,8 +89,9 @@ class Counters:
         """Return whether the answer to an increment may lack one that was acknowledged before."""
         world, watch = self.world, self.world.watch
         unproven_us = watch.unproven_us.get(world.partition_of(name), -1)
-        is_small = any(2 * w <= n for n, _, w in world.numbers_of(name))
+        is_small = any(2 * w <= n for n, _, w, _ in world.numbers_of(name))
         return (
+            not watch.levels.sees(name, one.level, earlier.level) or
             (Excuse.SMALL_QUORUMS in granted and is_small)
             or (Excuse.SLOPPY_STALE_READ in granted and name in watch.hinted)
             or (Excuse.EMPTY_REPLICA_ACK in granted and unproven_us >= one.began_us)

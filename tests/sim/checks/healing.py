@@ -165,11 +165,12 @@ def read_from_all(world: Cluster, reader: Client, keyspace: str, key: bytes) -> 
     """
     n = world.keyspace_of(storage_key(keyspace, key)).n
     recovered = sum(each.recovered for each in _recoveries(world))
-    read = reader.get(key, keyspace=keyspace, r=n, explain=True)
+    level = "global" if world.born.regions else ""
+    read = reader.get(key, keyspace=keyspace, r=n, consistency=level, explain=True)
     found = sum(each.damaged + each.recovered for each in _recoveries(world))
     if read.outcome != OK and found > recovered:
         wait_until(world, lambda: _describe_damage(world), "8-nothing-waits")
-        read = reader.get(key, keyspace=keyspace, r=n, explain=True)
+        read = reader.get(key, keyspace=keyspace, r=n, consistency=level, explain=True)
     return read
 
 

@@ -20,6 +20,21 @@ OK, NOT_APPLIED, UNCERTAIN, FAILED = "ok", "not applied", "uncertain", "failed"
 ABSENT = "absent"
 
 
+class Level(NamedTuple):
+    """A call's consistency level and region; see tests/sim/checks/levels.py."""
+
+    name: str = ""
+    """The level that the caller chose, or "" for the keyspace's."""
+    region: str = ""
+    first_epoch: int = 0
+    """The oldest topology under which the call may have run."""
+    last_epoch: int = 0
+    """The newest one, or 0 if the call has not ended."""
+
+    MOVED = "?"
+    """The region of a call whose session moved before it ended."""
+
+
 @dataclass(slots=True, eq=False)
 class Write:
     """One put or delete as its caller sees it, over all its attempts."""
@@ -52,6 +67,7 @@ class Write:
     """The siblings that the read on which this write is based did not return to its caller."""
     used_fallback: bool = False
     """An attempt reached its quorum only with the help of a fallback node."""
+    level: Level = field(default_factory=Level)
     is_weak: bool = False
     """It was acknowledged with a lower w than its keyspace has, or has ever had."""
 
@@ -84,6 +100,7 @@ class Read:
     """The context of the returned versions, which a put with this read's context replaces."""
     hidden: frozenset[Dot] = frozenset()
     """The siblings with other values. Empty if the keyspace returns siblings to the caller."""
+    level: Level = field(default_factory=Level)
     has_overflowed: bool = False
     """Its session has exceeded its bounds and may have dropped what it knew of this key."""
     reset_us: int = -1

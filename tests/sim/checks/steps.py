@@ -27,6 +27,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
+from itertools import product
 from typing import TYPE_CHECKING, Protocol
 
 from kvnode.core.background_messages import Prune
@@ -333,8 +334,9 @@ class Steps:
         if node in self._cluster.holders(key, node):
             self._fail("10-former-owners-keep", key, f"node {node} gives up what it owns")
         owners = self._cluster.rows(key, node)[0]
-        w = min(self._cluster.keyspace_of(key).w, len(owners))
-        for version in old.versions:
+        needs = [(owners, min(self._cluster.keyspace_of(key).w, len(owners)))]
+        needs.append(self._cluster.watch.levels.near(key, node))
+        for version, (owners, w) in product(old.versions, needs):
             attempts = [*self._write_outcomes.dots.get(version.write_id, (version.dot,))]
             slots = sum(
                 self._has_any(owner, key, version, attempts)
@@ -367,7 +369,8 @@ class Steps:
             targets = [owner] if owner in owners else list(owners)
             if all(self._has_taken(target, key, version) for target in targets):
                 continue
-            if sum(self._has_taken(target, key, version) for target in owners) >= w:
+            needs = ((owners, w), self._cluster.watch.levels.near(key, node))
+            if all(sum(self._has_taken(one, key, version) for one in row) >= k for row, k in needs):
                 continue
             message = f"node {node} deletes its hint for node {owner}, which has not stored"
             self._fail("1-hint-kept", key, f"{message} {brief_version(version)} durably")

@@ -137,10 +137,11 @@ class TypedHistory:
 
     def _may_be_missed(self, write: Command, granted: Granted) -> bool:
         world = self.world
-        is_small = any(r + w <= n for n, r, w in world.numbers_of(self.name))
+        is_small = any(r + w <= n for n, r, w, _ in world.numbers_of(self.name))
         is_hinted = any(key.startswith(self.name) for key in world.watch.hinted)
         return (
             world.watch.may_be_lost_since(self.name, write.began_us, granted)
+            or world.watch.levels.has_local_calls(self.name)
             or (Excuse.SMALL_QUORUMS in granted and is_small)
             or (Excuse.SLOPPY_STALE_READ in granted and is_hinted)
         )

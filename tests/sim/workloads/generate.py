@@ -24,6 +24,7 @@ from tests.sim.workloads.cleanup_plans import with_counter_cleanup
 from tests.sim.workloads.conditional_plans import with_conditional_calls
 from tests.sim.workloads.feed_plans import with_consumers
 from tests.sim.workloads.plan import ClientPlan, Fault, Operation, Plan
+from tests.sim.workloads.region_plans import layout_of, with_regions
 from tests.sim.workloads.typed_plans import with_typed_keys
 
 CONDITIONAL_SEEDS = 10_000_000_000
@@ -33,7 +34,9 @@ CLEANUP_SEEDS = 20_000_000_000
 TYPED_SEEDS = 30_000_000_000
 """The first seed whose plan consists of Redis commands on typed keys."""
 FEED_SEEDS = 40_000_000_000
-"""The first seed whose plan has consumers of the change feed. All higher seeds are such."""
+"""The first seed whose plan has consumers of the change feed."""
+REGION_SEEDS = 50_000_000_000
+"""The first seed whose plan has regions. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -122,7 +125,7 @@ def generate(
 
     Args:
         seed: Determines every random choice.
-        nodes: The number of nodes; random if None.
+        nodes: The number of nodes; random if None. A plan with regions ignores it.
         rate: Operations per second in the safety phase; random if None.
         is_usual: Keep all settings at their defaults.
         is_unsafe: Allow faults to damage every copy of a record.
@@ -130,6 +133,8 @@ def generate(
     chance = random.Random(f"{seed} plan")
     nodes_drawn = chance.choice((3, 4, 4, 5, 5, 5, 5, 6, 7))
     nodes = nodes or nodes_drawn
+    if seed >= REGION_SEEDS:
+        nodes = sum(count for _, count, _ in layout_of(seed))
     safety_us = chance.choice(_SAFETY_S) * _SECOND_US
     liveness_us = chance.choice((0, 8, 12)) * _SECOND_US
     limits, others = ({}, {}) if is_usual else _knobs(seed)
@@ -153,6 +158,8 @@ def generate(
         drains=random.Random(f"{seed} drains").random() < _DRAINS,
         is_unsafe=is_unsafe,
     )
+    if seed >= REGION_SEEDS:
+        return with_regions(plan)
     if seed >= FEED_SEEDS:
         return with_consumers(plan)
     if seed >= TYPED_SEEDS:
@@ -165,8 +172,8 @@ def generate(
 def seeds_from(first: int) -> Iterator[int]:
     """Yield the seeds from `first` on, with the seeds of the other kinds of plan in between.
 
-    A conditional plan follows every second seed. Plans of counter cleanup, of typed keys and of the
-    change feed follow every eighth.
+    A conditional plan follows every second seed. Plans of counter cleanup, of typed keys, of the
+    change feed and with regions follow every eighth.
     """
     for number, seed in enumerate(itertools.count(first)):
         yield seed
@@ -176,6 +183,7 @@ def seeds_from(first: int) -> Iterator[int]:
             yield CLEANUP_SEEDS + seed
             yield TYPED_SEEDS + seed
             yield FEED_SEEDS + seed
+            yield REGION_SEEDS + seed
 
 
 def _setting(

@@ -14,6 +14,8 @@ Invariants:
 from __future__ import annotations
 
 import random
+from collections import Counter
+from kvnode.core.ring.region_changes import AddRegion, RemoveRegion
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +58,7 @@ class Operator:
         self._atlas = atlas
         self._start = start
         self._request_count = 0
+        self._has_removed_region = False
         self._joining: _ChangeRequest | None = None
         """The latest change that adds a node."""
         self.goes_on = False
@@ -69,22 +72,30 @@ class Operator:
         if node not in self._world.hosts:
             return False
         name, weight = f"n{node}", args.get("weight", 1.0)
+        region = self._world.regions[node]
         match what:
             case "add":
-                return self._request_join(lambda new: (_added(new, weight),), chance)
+                return self._request_join(lambda new: (_added(new, region, weight),), chance)
             case "remove":
                 self.request_change(chance, RemoveNode(name))
             case "replace":
                 return self._request_join(lambda new: (_replaced(name, new),), chance)
             case "swap":
                 both = RemoveNode(name)
-                return self._request_join(lambda new: (both, _added(new, weight)), chance)
+                return self._request_join(lambda new: (both, _added(new, region, weight)), chance)
             case "lose":
                 return self._lose(node, chance, is_replaced=args["is_replaced"])
             case "weigh":
                 self.request_change(chance, SetNode(name, weight=weight))
             case "alter":
                 self.request_change(chance, self._alteration(args))
+            case "level":
+                keyspace = chance.choice(self._world.keyspaces).name
+                self.request_change(chance, AlterKeyspace(keyspace, {"consistency": args["level"]}))
+            case "add_region":
+                return self._add_region(chance)
+            case "remove_region" | "lose_region":
+                return self._remove_region(region, chance, is_lost=what == "lose_region")
             case _:
                 self.request_change(chance, SteerTransfers(TransferAction[what.upper()]))
         return True
@@ -144,10 +155,7 @@ class Operator:
         """Lose a machine permanently, and request its removal or replacement."""
         if self.lost or not self._atlas.may_damage(node):
             return False
-        self._atlas.on_damage(node)
-        self.lost.add(node)
-        self._world.hosts[node].down()
-        self._world.watch.on_gone(node)
+        self._destroy(node)
 
         def done(_: ProposalResult) -> None:
             self.lost.discard(node)
@@ -162,10 +170,56 @@ class Operator:
             _ChangeRequest(self, self._next_id(), (change,), chance, **how)
         return True
 
+    def _add_region(self, chance: random.Random) -> bool:
+        """Add the region "new", with one replica on each of its nodes."""
+        if self._world.strangers or (self._joining is not None and not self._joining.is_over):
+            return False
+        nodes = [_added(new, "new") for new in self._world.add_strangers(chance.choice((2, 3)))]
+        return self._request_join(lambda _: (AddRegion("new", len(nodes)), *nodes), chance)
+
+    def _remove_region(self, region: str, chance: random.Random, *, is_lost: bool) -> bool:
+        """Remove a region. A lost one must not be able to hold all copies of a `global` write."""
+        world = self._world
+        others = [each for each in world.topology.regions if each.name != region]
+        if not others or others[0].replicas < 2 or self._has_removed_region:
+            return False
+        change = RemoveRegion(region, is_lost, is_lost, others[0].name)
+        if not is_lost:
+            self._has_removed_region = True
+            self.request_change(chance, change)
+            return True
+        self._atlas.look()
+        sizes = {each.name: each.replicas for each in world.born.regions}
+        is_large = 2 * sizes.get(region, 0) > sum(sizes.values())
+        if is_large or self.lost or self._atlas.damaged is not None:
+            return False
+        self._has_removed_region = True
+        world.watch.levels.lost[region] = world.now_us
+        for node in world.nodes_in(region):
+            self._destroy(node)
+
+        def done(_: ProposalResult) -> None:
+            self.lost.clear()
+            self._start()
+
+        _ChangeRequest(self, self._next_id(), (change,), chance, tries=0, done=done)
+        return True
+
+    def _destroy(self, node: NodeNumber) -> None:
+        self._atlas.on_damage(node)
+        self.lost.add(node)
+        self._world.hosts[node].down()
+        self._world.watch.on_gone(node)
+
     def _have_enough(self, chance: random.Random) -> None:
         """Add nodes until there are at least as many as the replication factor."""
-        if self._owners < self._world.topology.replicas:
-            self._request_join(lambda new: (_added(new),), chance, tries=0)
+        topology = self._world.topology
+        owners = Counter(member.region for member in topology.members if member.owns)
+        wanted = {each.name: each.replicas for each in topology.regions}
+        if len(wanted) < 2:
+            wanted = {topology.members[0].region: topology.replicas}
+        if short := [region for region, count in wanted.items() if owners[region] < count]:
+            self._request_join(lambda new: (_added(new, short[0]),), chance, tries=0)
             self._world.later(_LOOK_US, lambda: self._have_enough(chance))
 
     def _request_join(
@@ -197,8 +251,8 @@ class Operator:
         return b"asked %d" % self._request_count
 
 
-def _added(new: Host, weight: float = 1.0) -> AddNode:
-    return AddNode(f"n{new.number}", f"sim:{new.number}", weight=weight)
+def _added(new: Host, region: str, weight: float = 1.0) -> AddNode:
+    return AddNode(f"n{new.number}", f"sim:{new.number}", weight=weight, region=region)
 
 
 def _replaced(node: str, new: Host, *, lost: bool = False) -> ReplaceNode:

@@ -193,6 +193,7 @@ class Workloads:
             limit=chance.choice((0, 0, 1, 3)),
             what=chance.choice((kv_pb2.LIST_KEYS, kv_pb2.LIST_ITEMS, kv_pb2.LIST_ITEMS)),
             r=item.r,
+            region=self.clients[item.client].region,
         )
         listing = Listing(self._world, item.id, request, for_us=1_000 * item.timeout_ms)
         self.calls.append((item, listing))
@@ -215,6 +216,7 @@ class Workloads:
             context=read,
             is_merged=is_merged,
             w=item.w,
+            consistency=item.consistency,
             ttl_ms=item.ttl_ms,
             timeout_us=1_000 * item.timeout_ms,
             wait=False,
@@ -227,6 +229,7 @@ class Workloads:
             keyspace=item.keyspace,
             at=item.at or None,
             r=item.r,
+            consistency=item.consistency,
             explain=item.explain,
             timeout_us=1_000 * item.timeout_ms,
             wait=False,

@@ -18,14 +18,18 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from kvnode.core.ring.topology import Durability, Evict, Keyspace, Resolve
+from kvnode.core.ring.types import Consistency
 
 FORMAT = 1
+Layout = tuple[tuple[str, int, int], ...]
+"""The name, nodes and replicas of each region. Nodes are numbered in this order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientPlan:
     """The settings of one client session."""
 
+    region: str = ""
     lag_ms: int = 0
     """How far the client's estimate of the cluster's time is behind, until a response corrects
     it.
@@ -55,6 +59,8 @@ class Operation:
     r: int = 0
     """The read quorum, or 0 for the keyspace's."""
     w: int = 0
+    consistency: str = ""
+    """The level of a plain get, put or delete, or "" for the keyspace's."""
     explain: bool = False
     """Whether a read requests an explanation."""
     size: int = 0
@@ -91,6 +97,9 @@ class Plan:
 
     seed: int
     nodes: int
+    regions: Layout = ()
+    distance_us: int = 0
+    """The further delay of a frame between two regions."""
     keyspaces: tuple[Keyspace, ...]
     limits: dict[str, float] = field(default_factory=dict)
     """The fields of `kvnode.core.settings.Limits` that differ from their defaults."""
@@ -159,6 +168,7 @@ class Plan:
                 clients=tuple(ClientPlan(**each) for each in data.pop("clients")),
                 operations=tuple(_operation(**each) for each in data.pop("operations")),
                 faults=tuple(Fault(**each) for each in data.pop("faults")),
+                regions=tuple(map(tuple, data.pop("regions", ()))),
                 core=tuple(data.pop("core")),
                 **data,
             )
@@ -192,4 +202,5 @@ def _operation(
 def _keyspace(data: dict[str, Any]) -> Keyspace:
     resolve, durability = Resolve(data.pop("resolve")), Durability(data.pop("durability"))
     evict = Evict(data.pop("evict", Evict.NONE))
+    data["consistency"] = Consistency(data.get("consistency", Consistency.GLOBAL))
     return Keyspace(**data, resolve=resolve, durability=durability, evict=evict)

@@ -75,6 +75,7 @@ class Putting(Call):
         if error is None:
             self._client.learn(write.key, self._opened(result.seen))
         write.outcome = OK if error is None else error.outcome
+        write.level = self._client.level_at_end(write.level, write.began_us)
         write.ended_us = self._client.cluster.now_us
         self._client.cluster.trace("ended", self._client.number, write.outcome, write.value)
         self._client.cluster.watch.ended(write)
@@ -123,6 +124,7 @@ class Getting(Call):
         if error is not None:
             return
         client.answered = result
+        read.level = client.level_at_end(read.level, read.began_us)
         self._check_agreed(result)
         read.context, read.shown = self._opened(result.seen), self._opened(result.shown)
         read.has_overflowed = client.session.may_have_dropped(result.keyspace, result.key)
@@ -159,7 +161,7 @@ class Getting(Call):
         cluster, key = self._client.cluster, self._read.key
         r = self._read.r or min(numbers.r for numbers in cluster.numbers_of(key))
         alike = [node for node, digest in digests.items() if digest == result.digest]
-        if len(alike) < r:
+        if len(alike) < r and not cluster.watch.levels.is_local_quorum(key, self._read.level, alike):
             claim = f"{alike} alone hold {result.value!r}, which is read with r={r}"
             cluster.fail(key, claim, name="5-direct-is-agreed")
 

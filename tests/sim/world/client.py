@@ -40,6 +40,7 @@ from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, covers_all, join
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
 from tests.sim.checks.checker import Read, Write
+from tests.sim.checks.history import Level
 from tests.sim.world.calls import Adding, Getting, Putting
 from tests.sim.world.client_stream import Stream
 from tests.sim.world.cluster import CLUSTER_KEY, Cluster
@@ -61,6 +62,7 @@ class Client:
         number: int,
         *,
         lag_ms: int = 0,
+        region: str = "",
         restamps: bool = True,
         restamps_retries: bool = False,
         bounds: Bounds = BOUNDS,
@@ -68,6 +70,8 @@ class Client:
         self.cluster = cluster
         self.bounds = bounds
         self.number = number
+        self.region = region or next((each.name for each in cluster.topology.regions), "")
+        self._moved_us = -1
         self.restamps = restamps
         self.restamps_retries = restamps_retries
         """Whether retried puts also get a new timestamp. That is incorrect, as a test
@@ -118,6 +122,8 @@ class Client:
         topology = topology_of(encode_topology(cluster.topology))
         engine.session.bind(topology.cluster_id, topology.partition_bits)
         self.streams: dict[int, Stream] = {}
+        if self.region:
+            engine.router.move_to(self.region)
         self._install(topology)
         choose = engine.router.choose
         engine.router.choose = lambda operation, now: (  # type: ignore[method-assign]
@@ -152,6 +158,16 @@ class Client:
         if epoch > self.epoch:
             self._install(topology_of(encode_topology(self.cluster.epochs[epoch])))
 
+    def move_to(self, region: str) -> None:
+        """Send all requests to another region from now on, as a failover does."""
+        self.region, self._moved_us = region, self.cluster.now_us
+        self.engine.router.move_to(region)
+
+    def level_at_end(self, level: Level, began_us: int) -> Level:
+        """Return the level of a call that ends now."""
+        region = Level.MOVED if self._moved_us >= began_us else level.region
+        return level._replace(region=region, last_epoch=self.cluster.topology.epoch)
+
     # ---- operations ----------------------------------------------------------------------
 
     def put(
@@ -164,6 +180,7 @@ class Client:
         context: Read | None = None,
         is_merged: bool = False,
         w: int = 0,
+        consistency: str = "",
         ttl_ms: int = 0,
         timeout_us: int = DEADLINE_US,
         wait: bool = True,
@@ -187,13 +204,14 @@ class Client:
             name_of(key),
             kinds.DELETE if value is None else kinds.PUT,
             value=value,
-            quorum=w,
+            quorum=w, consistency=consistency,
             flags=flags,
             context=explicit or b"",
             ttl_ms=ttl_ms,
         )
         write = Write(name, value, explicit is not None, NOTHING_SEEN, self.cluster.now_us, w=w)
         write.client = self.number
+        write.level = self.cluster.watch.levels.begin(name, consistency, self.region)
         if context is not None and not is_merged:
             write.unseen = context.hidden
         self.cluster.watch.began(write)
@@ -213,6 +231,7 @@ class Client:
         keyspace: str = "",
         at: NodeNumber | None = None,
         r: int = 0,
+        consistency: str = "",
         explain: bool = False,
         timeout_us: int = DEADLINE_US,
         wait: bool = True,
@@ -221,8 +240,9 @@ class Client:
         """Read a key, and call `then` when the read completes."""
         keyspace = keyspace or self.cluster.keyspace.name
         flags = GET_EXPLAIN if explain else 0
-        operation = Operation(keyspace, name_of(key), kinds.GET, quorum=r, flags=flags)
+        operation = Operation(keyspace, name_of(key), kinds.GET, quorum=r, consistency=consistency, flags=flags)
         read = Read(storage_key(keyspace, key), self.cluster.now_us, r=r, client=self.number)
+        read.level = self.cluster.watch.levels.begin(read.key, consistency, self.region)
         self.cluster.watch.began(read)
         self._submit(operation, Getting(self, operation, read, then), at, timeout_us)
         if wait:

@@ -41,7 +41,8 @@ from kvnode.core.paxos.proposal import Proposal, ProposalOutcome
 from kvnode.core.replica.dots import new_actor
 from kvnode.core.ring.changes import Change as TopologyChange
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, ReplicationSettings, Topology
-from kvnode.core.ring.types import VACANT
+from kvnode.core.ring.types import DEFAULT_REGION, VACANT, Region
+from tests.sim.workloads.plan import Layout
 from kvnode.core.settings import Limits
 from kvnode.runtime.events import as_events
 from kvnode.runtime.topology_codec import encode_topology
@@ -91,6 +92,8 @@ class Cluster:
         keyspace: Keyspace | None = None,
         keyspaces: Sequence[Keyspace] = (),
         limits: Limits | None = None,
+        regions: Layout = (),
+        distance_us: int = 0,
     ) -> None:
         """Create the cluster. The first of several `keyspaces` is the default for operations."""
         self.seed = seed
@@ -98,7 +101,10 @@ class Cluster:
         self.limits = limits or Limits()
         self.keyspaces = tuple(keyspaces) or (keyspace or Keyspace(name="default", sloppy=False),)
         self.keyspace = self.keyspaces[0]
-        self.born = self.topology = _topology(nodes, self.keyspaces)
+        self._layout, self._distance_us = regions, distance_us
+        self.regions: dict[NodeNumber, str] = {}
+        """The region of every node that has ever been a member."""
+        self.born = self.topology = _topology(nodes, self.keyspaces, regions)
         """The initial topology, and the newest one that any node has applied."""
         self.epochs: dict[int, Topology] = {}
         """Every topology that a node has applied, by epoch."""
@@ -120,6 +126,7 @@ class Cluster:
         self._order = itertools.count()
         self._agenda: list[tuple[int, int, Callable[..., Any], tuple[object, ...]]] = []
         self.network = Network(self, nodes=nodes, seed=seed)
+        self._note_regions(self.born)
         self.turn_us = 0
         """Turns start only at multiples of this interval, so that events in between share a
         turn.
@@ -272,7 +279,7 @@ class Cluster:
         first = max(self.topology.next_number, *(each + 1 for each in (0, *self.strangers)))
         numbers = range(first, first + count)
         self.trace("strangers", count)
-        filed = _topology(numbers[-1], self.keyspaces)
+        filed = _topology(numbers[-1], self.keyspaces, self._layout)
         added = {number: Host(self, number, filed=filed) for number in numbers}
         self.strangers |= added
         for host in added.values():
@@ -304,13 +311,25 @@ class Cluster:
             text = f"seed {self.seed}: node {node} follows another epoch {topology.epoch}"
             raise Broken("10-one-topology-an-epoch", text)
         self._note_numbers(topology)
+        self.watch.levels.followed[node] = topology.epoch
         if topology.epoch > self.topology.epoch:
+            self._note_regions(topology)
             self.topology = topology
             numbers = {member.number for member in topology.members}
             for number in numbers.intersection(self.strangers):  # they have joined
                 self.hosts[number] = self.strangers.pop(number)
             for number in [number for number in self.hosts if number not in numbers]:
                 self.hosts.left[number] = self.hosts.pop(number)
+
+    def _note_regions(self, topology: Topology) -> None:
+        self.regions |= {member.number: member.region for member in topology.members}
+        for a, b in itertools.permutations(self.regions, 2):
+            if self.regions[a] != self.regions[b]:
+                self.network.link(a, b).distance_us = self._distance_us
+
+    def nodes_in(self, region: str) -> list[NodeNumber]:
+        """Return the members of a region."""
+        return [node for node in self.hosts if self.regions[node] == region]
 
     def host_at(self, number: NodeNumber) -> Host:
         """Return the host at the address of a member, or of a node only added to cluster.toml."""
@@ -399,13 +418,13 @@ class Cluster:
         the keyspace's n changes. If the keyspace has had other settings, the request's `w` may
         refer to those, so it is capped at the current w.
         """
-        topology, partition = known or self._known_to(node), self.partition_of(key)
+        topology, partition = known or self.known_to(node), self.partition_of(key)
         keyspace, transfer = self._keyspace_in(topology, key), topology.transfer(partition)
         sets = [*([keyspace.other] if keyspace.other else [])]
         if len(self.numbers_of(key)) > 1:
             w = min(w, keyspace.w)
         rows = [topology.owner_numbers[partition], *([transfer.owners] if transfer else [])]
-        numbers = [(keyspace.n, w), *((n, min(w, needed)) for n, _, needed in sets)]
+        numbers = [(keyspace.n, w), *((n, min(w, needed)) for n, _, needed, _ in sets)]
         return [
             (tuple(number for number in row[:n] if number != VACANT), needed)
             for row in rows
@@ -420,7 +439,8 @@ class Cluster:
         """Return a key's current and pending replicas as a node knows them, without duplicates."""
         return tuple(dict.fromkeys(owner for row in self.rows(key, node) for owner in row))
 
-    def _known_to(self, node: NodeNumber) -> Topology:
+    def known_to(self, node: NodeNumber) -> Topology:
+        """Return a node's topology, or the newest if the node is down."""
         incarnation = self.hosts[node].incarnation
         return self.topology if incarnation is None else incarnation.topology
 
@@ -487,9 +507,10 @@ class Cluster:
         self.watch.fail(name, key, claim)
 
 
-def _topology(nodes: int, keyspaces: Sequence[Keyspace]) -> Topology:
+def _topology(nodes: int, keyspaces: Sequence[Keyspace], layout: Layout) -> Topology:
+    names = [name for name, count, _ in layout for _ in range(count)] or [DEFAULT_REGION]
     members = [
-        Member(id=NodeId(f"n{number}"), number=number, address=f"sim:{number}")
+        Member(id=NodeId(f"n{number}"), number=number, address=f"sim:{number}", region=names[(number - 1) % len(names)])
         for number in range(1, nodes + 1)
     ]
     return Topology.initial(
@@ -497,5 +518,6 @@ def _topology(nodes: int, keyspaces: Sequence[Keyspace]) -> Topology:
         name="sim",
         partitions=PARTITIONS,
         members=members,
+        regions=tuple(Region(name, replicas) for name, _, replicas in layout),
         keyspaces=list(keyspaces),
     )

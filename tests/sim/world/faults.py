@@ -4,6 +4,7 @@ Faults can overlap. The state at any instant is the union of the active faults, 
 only its own effects.
 
 - Network: shake, clog, cut, split, ring, swizzle, flap, client_cut.
+- Regions: region_cut, session_move.
 - Process: crash (power loss), kill, stop, pause, wipe, restore, duplicate.
 - Topology: epoch, move, strangers.
 - Disk: slow_disk, noisy_disks, fail_sync, full, stall, flip, garble, unreadable.
@@ -376,6 +377,23 @@ class Faults:
         self._client_cuts[fault.id] = {(c, n) for c, n in pairs if c < len(self._clients)}
         self._settle_clients()
 
+    def _region_cut(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
+        """Cut the links that lead into a region, out of it, or both."""
+        inside = self._world.nodes_in(args["region"])
+        out = set(itertools.product(inside, self._world.hosts.keys() - {*inside}))
+        both = _both_ways(out)
+        self._cuts[fault.id] = {"out": out, "in": both - out, "both": both}[args["ways"]]
+        self._settle_cuts()
+
+    def _session_move(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
+        """Move a client to a region, if that exists."""
+        if not self._world.nodes_in(args["region"]):
+            return False
+        client = self._clients[args["client"]]
+        client.follow(self._world.topology.epoch)
+        client.move_to(args["region"])
+        return True
+
     # ---- processes -------------------------------------------------------------------------
 
     def _crash(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
@@ -633,6 +651,8 @@ KINDS: dict[str, Begin] = {
     "swizzle": Faults._swizzle,
     "flap": Faults._flap,
     "client_cut": Faults._client_cut,
+    "region_cut": Faults._region_cut,
+    "session_move": Faults._session_move,
     "crash": Faults._crash,
     "kill": Faults._kill,
     "stop": Faults._stop,

@@ -45,6 +45,8 @@ class Link:
 
     chance: random.Random
     delay_us: tuple[int, int] = (200, 2_000)
+    distance_us: int = 0
+    """The further delay of every frame, if the link joins two regions."""
     drops: float = 0.0
     """The share of frames that is lost."""
     duplicates: float = 0.0
@@ -86,7 +88,7 @@ class Way(NamedTuple):
             return 0
         (low, high), (back_low, back_high) = there.delay_us, back.delay_us
         spread = int((high - low + back_high - back_low) * there.chance.random())
-        return low + back_low + spread
+        return low + back_low + spread + there.distance_us + back.distance_us
 
 
 class Network:
@@ -139,7 +141,7 @@ class Network:
         )
         for _ in range(2 if is_duplicated else 1):
             low, high = link.delay_us
-            at = now + low + int((high - low) * chance())
+            at = now + link.distance_us + low + int((high - low) * chance())
             if is_reliable or (
                 link.reorders < 1.0 and (not link.reorders or chance() >= link.reorders)
             ):
