@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from kvnode.core.ring.region_changes import AddRegion, RemoveRegion
+from kvnode.core.ring.changes import AddRegion, RemoveRegion
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -1,0 +1,101 @@
+"""Regions that are cut off from each other, and random plans with regions."""
+
+import pytest
+
+from kvnode.core.batch import Family
+from kvnode.core.ring.membership import ReplaceNode
+from tests.sim.checks.history import OK
+from tests.sim.run import run
+from tests.sim.scenarios.region_stage import KEY, RegionStage
+from tests.sim.scenarios.stage import SECOND_US
+from tests.sim.workloads.generate import REGION_SEEDS, generate
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
+DAY_MS = 86_400_000
+
+
+@pytest.mark.parametrize("number", range(scaled(6, soak=200)))
+def test_plan_with_regions_breaks_no_invariant(number):
+    violation = run(generate(REGION_SEEDS + number)).violation
+    assert violation is None, f"{violation.invariant}: {violation.message}"
+
+
+@pytest.mark.parametrize("one_way", [False, True])
+def test_only_local_calls_work_through_a_cut_and_they_never_wait_for_the_link(one_way):
+    stage = RegionStage(1, spare=1, sloppy=True)
+    world, clients = stage.world, [stage.client(*nodes) for nodes in (stage.eu, stage.us)]
+    for here in world.nodes_in("eu"):
+        for there in stage.us:
+            world.cut(here, there, one_way=one_way)
+    for number, client in enumerate(clients * 8):
+        began_us, value = world.now_us, b"%d" % number
+        assert client.put(KEY, value).outcome == OK
+        assert client.get(KEY).value == value
+        assert world.now_us - began_us < 40_000
+        stage.run(0.5)
+    for level in ("global", "each"):
+        how = {"consistency": level, "timeout_us": SECOND_US}
+        assert clients[0].put(b"other", level.encode(), **how).outcome != OK
+        assert clients[0].get(KEY, **how).outcome != OK
+    assert not world.watch.hinted
+    stage.check(value)
+
+
+def test_deletes_on_both_sides_of_a_cut_of_days_stay_deleted_and_are_reaped_afterwards():
+    stage = RegionStage(1, max_skew_ms=1_000, exchange_interval_ms=2_000)
+    hosts, keys = stage.world.hosts.values(), {stage.eu[0]: KEY, stage.us[0]: b"other"}
+
+    def stored(family):
+        return [len(host.engine.spaces.families[family]) for host in hosts]
+
+    for node, key in keys.items():
+        stage.put(node, b"old", key)
+    stage.until(stage.world.are_owners_equal)
+    stage.separate(stage.eu)
+    for node, key in keys.items():
+        stage.put(node, None, key)
+    for days in (1, 5, 30):
+        for host in hosts:
+            host.set_clock(days * DAY_MS)
+        stage.run(15)
+        assert stored(Family.TOMBSTONES) == [1] * 6
+    stage.heal()
+    stage.until(lambda: stored(Family.RECORDS) == stored(Family.TOMBSTONES) == [0] * 6)
+    stage.check(None)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_local_write_survives_the_loss_of_a_node_during_a_cut(is_replaced):
+    stage = RegionStage(1)
+    world, (lost, holder, behind) = stage.world, stage.eu
+    stage.put_on_two()
+    if is_replaced:
+        world.hosts[lost].down()
+        world.watch.on_gone(lost)
+        stage.leave_out(holder)  # A replacement needs a global majority.
+        world.add_strangers(1)
+        world.cut(holder, 7)
+        world.change(behind, b"replace", ReplaceNode(f"n{lost}", "n7", "sim:7", lost=True))
+        stage.until(lambda: 7 in world.hosts)
+        stage.run(10)
+        assert stage.get(behind).outcome != OK
+    else:
+        stage.wipe(lost)
+    world.heal()
+    stage.separate(stage.us, world.nodes_in("eu"))
+    stage.run(5)
+    assert stage.get(behind).value == b"new"
+    stage.check(b"new")
+
+
+def test_session_that_moves_reads_its_own_write_or_fails():
+    stage = RegionStage(1)
+    client = stage.client(*stage.eu, *stage.us)
+    stage.separate(stage.eu)
+    assert client.put(KEY, b"new").outcome == OK
+    client.move_to("us")
+    assert client.get(KEY).outcome != OK
+    stage.heal()
+    assert client.get(KEY).value == b"new"
