@@ -27,6 +27,7 @@ from tests.sim.workloads.generate import (
     CLEANUP_SEEDS,
     CONDITIONAL_SEEDS,
     FEED_SEEDS,
+    REGION_SEEDS,
     TYPED_SEEDS,
     generate,
 )
@@ -151,6 +152,7 @@ def _parser() -> argparse.ArgumentParser:
         ("cleanup", CLEANUP_SEEDS, "counter cleanup"),
         ("typed", TYPED_SEEDS, "the data types"),
         ("feed", FEED_SEEDS, "the change feed"),
+        ("regions", REGION_SEEDS, "regions"),
     ):
         text = f"the mutants and plans of {subject}"
         flag = f"--{topic}"

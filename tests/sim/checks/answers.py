@@ -78,7 +78,7 @@ class Answers:
 
         def needs_in(topology: Topology) -> list[Need]:
             if len(topology.regions) > 1:
-                return self._watch.levels.needs(topology, key, self._watch.levels.of(key, put))
+                return self._watch.levels.needs(topology, key, self._watch.levels.of(key, put.scope))
             return self._cluster.needs(key, node, put.w, topology)
 
         needs = needs_in(self._cluster.known_to(node))

@@ -346,7 +346,7 @@ class Watch:
                     self.of(write.key).expiring[write] = None
         else:
             read = Read(request.key, self._cluster.now_us, r=request.r)
-            read.level = self.levels.of(request.key, request)
+            read.level = self.levels.of(request.key, request.scope)
         self._open_requests[node, session, request.id] = (request, read, self._cluster.now_us)
 
     def on_answer(self, node: NodeNumber, session: int, result: Result) -> None:

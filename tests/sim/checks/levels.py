@@ -9,10 +9,11 @@ With one region, every read must see every write. One invariant is checked here:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey, keyspace_of
 from kvnode.core.messages import NodeNumber
+from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, RegionState
 from tests.sim.checks.history import Level
@@ -53,9 +54,9 @@ class Levels:
         epochs = (self.followed.get(node, 0) for node in self._world.hosts)
         return Level(name or ("" if region else "global"), region, min(epochs))
 
-    def of(self, key: StorageKey, request: Any) -> Level:
+    def of(self, key: StorageKey, scope: Scope | None) -> Level:
         """Return the level of a request that a node receives now."""
-        return self.begin(key, request.consistency, request.region)
+        return self.begin(key, scope.level, scope.region) if scope else self.begin(key, None, "")
 
     def needs(self, topology: Topology, key: StorageKey, level: Level) -> list[Need]:
         """Return the quorums of a write in a topology with several regions."""

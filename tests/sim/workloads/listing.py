@@ -128,7 +128,7 @@ def check_page(
         ):
             continue
         read = Read(key, began_us, r=request.r, value=None if row is None else row.value)
-        read.level = world.watch.levels.of(key, request)._replace(first_epoch=0)
+        read.level = world.watch.levels.of(key, request.scope)._replace(first_epoch=0)
         # Contexts are checked only for gets, so give this read one that passes.
         _, required = world.watch.of(key).before(began_us)
         read.context = Context(required.tops)

@@ -87,7 +87,7 @@ class Passing:
         write = Write(
             put.key, value, put.operation.is_explicit, put.seen, self._world.now_us, w=put.w
         )
-        write.level = self._world.watch.levels.of(put.key, put)
+        write.level = self._world.watch.levels.of(put.key, put.scope)
         write.write_ids, write.stamps, write.outcome = [put.write_id], [put.timestamp], UNCERTAIN
         self._world.watch.began(write)
 

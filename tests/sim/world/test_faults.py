@@ -60,7 +60,11 @@ def state(cluster: Cluster) -> list[tuple[object, ...]]:
 def test_ended_fault_leaves_links_and_nodes_as_they_were(seed: int, kind: str) -> None:
     cluster, clients, faults = world_of(seed)
     before = state(cluster)
-    args = mishaps._ARGS[kind](random.Random(seed), NODES)
+    if kind in ("region_cut", "session_move"):
+        args = {"region": "default", "ways": "both", "client": 1}
+        cluster.regions[NODES] = "other"
+    else:
+        args = mishaps._ARGS[kind](random.Random(seed), NODES)
     args["node"] = cluster.owners(NAME)[0]  # for the kinds that target one node
     if kind == "move":
         args |= {"what": "weigh", "weight": 0.5}  # a join or removal would be permanent
