@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientWrite, GetResult, NodeNumber, PutResult
 from kvnode.core.ring.topology import Resolve, Topology
-from tests.sim.checks.levels import Need
 from kvnode.core.versions.duplicates import CLIENT_BYTES, CLIENTS_MAX, EXPLICIT_MAX, WriteIdentity
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, covers
 from tests.sim.checks.excuses import Excuse, Finding, Granted
@@ -41,6 +40,7 @@ from tests.sim.checks.history import (
     Write,
     is_seen_by,
 )
+from tests.sim.checks.levels import Need
 from tests.sim.checks.stores import Stores, WriteOutcomes, one_dot
 from tests.sim.checks.story import brief_context, brief_dot, brief_value, brief_values
 
@@ -78,7 +78,9 @@ class Answers:
 
         def needs_in(topology: Topology) -> list[Need]:
             if len(topology.regions) > 1:
-                return self._watch.levels.needs(topology, key, self._watch.levels.of(key, put.scope))
+                return self._watch.levels.needs(
+                    topology, key, self._watch.levels.of(key, put.scope)
+                )
             return self._cluster.needs(key, node, put.w, topology)
 
         needs = needs_in(self._cluster.known_to(node))
@@ -212,8 +214,8 @@ class Answers:
     def _may_be_missed(self, read: Read, granted: Granted, write: Write) -> bool:
         """Return whether a read may miss an acknowledged write, because of where that is stored."""
         return (
-            not self._watch.levels.sees(read.key, read.level, write.level) or
-            (Excuse.SMALL_QUORUMS in granted and write.is_weak)
+            not self._watch.levels.sees(read.key, read.level, write.level)
+            or (Excuse.SMALL_QUORUMS in granted and write.is_weak)
             or (Excuse.SLOPPY_STALE_READ in granted and self._may_be_a_hint(write, read.began_us))
             or self._watch.may_be_lost(write, granted)
         )

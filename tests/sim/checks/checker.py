@@ -474,7 +474,9 @@ class Watch:
         """Return whether a granted excuse allows the loss of an acknowledged write."""
         if Excuse.PERIODIC_DURABILITY in granted and write in self.of(write.key).unsynced_lost:
             return True
-        return self._may_be_destroyed(write.key, write.began_us, granted, w=write.w, level=write.level)
+        return self._may_be_destroyed(
+            write.key, write.began_us, granted, w=write.w, level=write.level
+        )
 
     def may_be_lost_since(self, key: StorageKey, began_us: int, granted: Granted) -> bool:
         """Like `may_be_lost`, but for an increment, whose versions the checker cannot identify."""
@@ -484,7 +486,13 @@ class Watch:
         return self._may_be_destroyed(key, began_us, granted, w=0)
 
     def _may_be_destroyed(
-        self, key: StorageKey, began_us: int, granted: Granted, *, w: int, level: Level | None = None
+        self,
+        key: StorageKey,
+        began_us: int,
+        granted: Granted,
+        *,
+        w: int,
+        level: Level | None = None,
     ) -> bool:
         """Return whether every disk that held a write may have failed since the write began."""
         if Excuse.ALL_COPIES_LOST not in granted:

@@ -64,7 +64,9 @@ class Counters:
         client.add(key.encode(), one.by, keyspace=keyspace, timeout_us=timeout_us, then=then)
         return one
 
-    def _ended(self, client: Client, keyspace: str, key: str, by: int, outcome: str | None, number: bytes) -> None:
+    def _ended(
+        self, client: Client, keyspace: str, key: str, by: int, outcome: str | None, number: bytes
+    ) -> None:
         known = self.added[keyspace, key]
         one = next(each for each in known if each.by == by)
         one.outcome, one.ended_us = outcome, self.world.now_us
@@ -91,8 +93,8 @@ class Counters:
         unproven_us = watch.unproven_us.get(world.partition_of(name), -1)
         is_small = any(2 * w <= n for n, _, w, _ in world.numbers_of(name))
         return (
-            not watch.levels.sees(name, one.level, earlier.level) or
-            (Excuse.SMALL_QUORUMS in granted and is_small)
+            not watch.levels.sees(name, one.level, earlier.level)
+            or (Excuse.SMALL_QUORUMS in granted and is_small)
             or (Excuse.SLOPPY_STALE_READ in granted and name in watch.hinted)
             or (Excuse.EMPTY_REPLICA_ACK in granted and unproven_us >= one.began_us)
             or watch.may_be_lost_since(name, earlier.began_us, granted)

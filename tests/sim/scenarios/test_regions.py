@@ -4,11 +4,13 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.ring.membership import ReplaceNode
+from kvnode.core.ring.types import Consistency, Resolve
 from tests.sim.checks.history import OK
 from tests.sim.run import run
 from tests.sim.scenarios.region_stage import KEY, RegionStage
 from tests.sim.scenarios.stage import SECOND_US
 from tests.sim.workloads.generate import REGION_SEEDS, generate
+from tests.sim.workloads.latch_workload import LatchWorkload
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -88,6 +90,16 @@ def test_local_write_survives_the_loss_of_a_node_during_a_cut(is_replaced):
     stage.run(5)
     assert stage.get(behind).value == b"new"
     stage.check(b"new")
+
+
+@pytest.mark.parametrize("level", [Consistency.LOCAL, Consistency.GLOBAL])
+def test_latches_exclude_within_the_level_of_their_keyspace(level):
+    regions = (("eu", 3, 3), ("us", 3, 3))
+    workload = LatchWorkload(
+        1, 6, regions, n=6, r=4, w=4, consistency=level, resolve=Resolve.NEWEST
+    )
+    workload.run()
+    assert workload.grants > 500
 
 
 def test_session_that_moves_reads_its_own_write_or_fails():

@@ -21,8 +21,12 @@ _SHARED = 1
 
 
 class LatchWorkload:
-    def __init__(self, seed, nodes):
-        self.world = Cluster(seed, nodes=nodes, keyspace=Keyspace(name="default"))
+    def __init__(self, seed, nodes, regions=(), **settings):
+        keyspace = Keyspace(name="default", **settings)
+        self.world = Cluster(seed, nodes=nodes, keyspace=keyspace, regions=regions)
+        self.longest_wait_us = LONGEST_WAIT_US
+        if regions and keyspace.consistency != "local":  # A remote holder is given up later.
+            self.longest_wait_us += 2_000 * self.world.limits.remote_silence_ms
         self.random = self.world.chance("latches")
         self.waiting, self.running = {}, {}
         """By hold, its node and the time at which it was requested."""
@@ -51,7 +55,7 @@ class LatchWorkload:
             self._check_wait(node, since)
 
     def _check_wait(self, node, since):
-        if self.world.now_us - max(since, self.frozen_until[node]) > LONGEST_WAIT_US:
+        if self.world.now_us - max(since, self.frozen_until[node]) > self.longest_wait_us:
             raise Broken("latch-progress", f"a hold of node {node} has waited since {since}")
 
     # ---- faults ----------------------------------------------------------------------------
@@ -109,6 +113,9 @@ class LatchWorkload:
         self.grants += 1
         if not hold.lacks_majority and since > self.frozen_until[node]:
             for other, (there, began) in self.running.items():
+                regions = self.world.regions
+                if self.world.keyspace.consistency == "local" and regions[node] != regions[there]:
+                    continue
                 if began > self.frozen_until[there] and _conflict(hold, other):
                     raise Broken("latch-exclusion", f"holds of nodes {node} and {there} overlap")
             self.running[hold] = node, since

@@ -15,13 +15,12 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from kvnode.core.ring.changes import AddRegion, RemoveRegion
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from kvnode.core.messages import NodeNumber
 from kvnode.core.paxos.proposal import ProposalResult
-from kvnode.core.ring.changes import AlterKeyspace, Change
+from kvnode.core.ring.changes import AddRegion, AlterKeyspace, Change, RemoveRegion
 from kvnode.core.ring.membership import (
     AddNode,
     Recover,

@@ -161,7 +161,9 @@ class Getting(Call):
         cluster, key = self._client.cluster, self._read.key
         r = self._read.r or min(numbers.r for numbers in cluster.numbers_of(key))
         alike = [node for node, digest in digests.items() if digest == result.digest]
-        if len(alike) < r and not cluster.watch.levels.is_local_quorum(key, self._read.level, alike):
+        if len(alike) < r and not cluster.watch.levels.is_local_quorum(
+            key, self._read.level, alike
+        ):
             claim = f"{alike} alone hold {result.value!r}, which is read with r={r}"
             cluster.fail(key, claim, name="5-direct-is-agreed")
 

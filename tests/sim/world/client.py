@@ -140,7 +140,10 @@ class Client:
             self.streams[each.number] = old.pop(each.number, None) or Stream(self, each.number)
         connections = {number: stream.connection for number, stream in self.streams.items()}
         self.engine.connections = list(connections.values())
+        had_regions = self.engine.router.is_multi_region
         self.engine.router.install(topology, connections)
+        if self.engine.router.is_multi_region and not had_regions:
+            self.engine.resend_pending(self.now_s)
         for stream in old.values():
             stream.end("left the cluster")
 
@@ -162,6 +165,7 @@ class Client:
         """Send all requests to another region from now on, as a failover does."""
         self.region, self._moved_us = region, self.cluster.now_us
         self.engine.router.move_to(region)
+        self.engine.resend_pending(self.now_s)
 
     def level_at_end(self, level: Level, began_us: int) -> Level:
         """Return the level of a call that ends now."""
@@ -204,7 +208,8 @@ class Client:
             name_of(key),
             kinds.DELETE if value is None else kinds.PUT,
             value=value,
-            quorum=w, consistency=consistency,
+            quorum=w,
+            consistency=consistency,
             flags=flags,
             context=explicit or b"",
             ttl_ms=ttl_ms,
@@ -240,7 +245,9 @@ class Client:
         """Read a key, and call `then` when the read completes."""
         keyspace = keyspace or self.cluster.keyspace.name
         flags = GET_EXPLAIN if explain else 0
-        operation = Operation(keyspace, name_of(key), kinds.GET, quorum=r, consistency=consistency, flags=flags)
+        operation = Operation(
+            keyspace, name_of(key), kinds.GET, quorum=r, consistency=consistency, flags=flags
+        )
         read = Read(storage_key(keyspace, key), self.cluster.now_us, r=r, client=self.number)
         read.level = self.cluster.watch.levels.begin(read.key, consistency, self.region)
         self.cluster.watch.began(read)

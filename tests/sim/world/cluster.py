@@ -42,7 +42,6 @@ from kvnode.core.replica.dots import new_actor
 from kvnode.core.ring.changes import Change as TopologyChange
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, ReplicationSettings, Topology
 from kvnode.core.ring.types import DEFAULT_REGION, VACANT, Region
-from tests.sim.workloads.plan import Layout
 from kvnode.core.settings import Limits
 from kvnode.runtime.events import as_events
 from kvnode.runtime.topology_codec import encode_topology
@@ -51,6 +50,7 @@ from tests.sim.checks.checker import Watch
 from tests.sim.checks.story import Broken, Stories
 from tests.sim.checks.votes import Votes
 from tests.sim.workloads.passing import Passing
+from tests.sim.workloads.plan import Layout
 from tests.sim.world.front import Front
 from tests.sim.world.host import BIRTH_MS as BIRTH_MS
 from tests.sim.world.host import CLUSTER_KEY as CLUSTER_KEY
@@ -510,7 +510,12 @@ class Cluster:
 def _topology(nodes: int, keyspaces: Sequence[Keyspace], layout: Layout) -> Topology:
     names = [name for name, count, _ in layout for _ in range(count)] or [DEFAULT_REGION]
     members = [
-        Member(id=NodeId(f"n{number}"), number=number, address=f"sim:{number}", region=names[(number - 1) % len(names)])
+        Member(
+            id=NodeId(f"n{number}"),
+            number=number,
+            address=f"sim:{number}",
+            region=names[(number - 1) % len(names)],
+        )
         for number in range(1, nodes + 1)
     ]
     return Topology.initial(
