@@ -25,7 +25,7 @@ from kvnode.core.versions.resolve import decide
 from kvnode.core.versions.types.table import visible
 from kvproto.typed_keys import type_in
 from tests.sim.checks.excuses import ALL, Excuse, Finding, Granted
-from tests.sim.checks.history import OK, Read, Write
+from tests.sim.checks.history import OK, Level, Read, Write
 from tests.sim.checks.invariants import states_of
 from tests.sim.checks.story import brief_context, brief_value, brief_values
 from tests.sim.checks.typed_history import TypedHistory
@@ -47,6 +47,8 @@ class FeedView:
     ) -> None:
         self.request = request
         """The consumer's next request, with its saved cursor."""
+        self.level = Level("", next((each.name for each in world.born.regions), ""))
+        """Consumers run in the first region, at the level of their keyspace."""
         self.caught_up_us = -1
         """When the latest call began that has caught up."""
         self.last_failure: Failure | None = None
@@ -184,6 +186,7 @@ class FeedView:
         if began_us < created_us and key not in self.latest:
             # The snapshot has left the key out, so a get must have been able to find it absent.
             read = Read(key, created_us, context=Context(watch.of(key).before(created_us)[1].tops))
+            read.level = self.level
             if watch.answers.find_anomaly(read, granted) is None:
                 return None
         dots = [*watch.dots_of(write), *watch.dots_ahead_of(write)]
@@ -193,6 +196,7 @@ class FeedView:
             known = join(known, self._reaped(key))
         if (
             (any(covers(known, dot) for dot in dots) if dots else has_event)
+            or not watch.levels.sees(key, self.level, write.level)
             or (Excuse.SLOPPY_STALE_READ in granted and write.used_fallback)
             or (Excuse.SMALL_QUORUMS in granted and write.is_weak)
             or watch.may_be_lost(write, granted)
@@ -207,6 +211,8 @@ class FeedView:
             state = self.latest[key].state
             if state.value is None or state.timestamp >= version:
                 return None
+        if self._world.watch.levels.has_local_calls(key):
+            return None
         is_hinted = key in map(header_of, self._world.watch.hinted)
         if Excuse.SLOPPY_STALE_READ in granted and is_hinted:
             return None

@@ -22,7 +22,7 @@ from kvnode.core.messages import NodeNumber
 from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 from kvnode.core.versions.dvvset import Context
 from kvproto import kv_pb2
-from tests.sim.checks.history import FAILED, OK, Read
+from tests.sim.checks.history import FAILED, OK, Level, Read
 from tests.sim.checks.story import brief_key
 from tests.sim.world.keys import has_own_rules
 
@@ -99,7 +99,7 @@ class Listing:
 
 
 def check_page(
-    world: Cluster, node: NodeNumber, request: ClientList, page: ListResult, began_us: int
+    world: Cluster, node: NodeNumber, request: ClientList, page: ListResult, began_us: int, level: Level
 ) -> None:
     """Check a page at the instant that a node returns it, raising `Broken` on a violation."""
     span = request.span
@@ -128,7 +128,7 @@ def check_page(
         ):
             continue
         read = Read(key, began_us, r=request.r, value=None if row is None else row.value)
-        read.level = world.watch.levels.of(key, request.scope)._replace(first_epoch=0)
+        read.level = level
         # Contexts are checked only for gets, so give this read one that passes.
         _, required = world.watch.of(key).before(began_us)
         read.context = Context(required.tops)

@@ -193,6 +193,7 @@ class Workloads:
             limit=chance.choice((0, 0, 1, 3)),
             what=chance.choice((kv_pb2.LIST_KEYS, kv_pb2.LIST_ITEMS, kv_pb2.LIST_ITEMS)),
             r=item.r,
+            consistency=item.consistency,
             region=self.clients[item.client].region,
         )
         listing = Listing(self._world, item.id, request, for_us=1_000 * item.timeout_ms)

@@ -60,7 +60,7 @@ class Operation:
     """The read quorum, or 0 for the keyspace's."""
     w: int = 0
     consistency: str = ""
-    """The level of a plain get, put or delete, or "" for the keyspace's."""
+    """The level of a plain get, put, delete or scan, or "" for the keyspace's."""
     explain: bool = False
     """Whether a read requests an explanation."""
     size: int = 0

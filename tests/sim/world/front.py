@@ -33,6 +33,7 @@ from kvnode.runtime.clients.pipeline import ClientStream
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
 from kvproto import kv_pb2
+from tests.sim.checks.history import Level
 from tests.sim.checks.story import Broken
 from tests.sim.workloads.listing import check_page
 from tests.sim.world.host import CLUSTER_KEY, Host
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
     from tests.sim.world.cluster import Cluster
 
 _PAGE_MS = 5_000
-_PendingPage = tuple[ClientList, int, Callable[[bytes | None], None]]
-"""A pending scan page: its request, its start time and the callback for the response."""
+_PendingPage = tuple[ClientList, int, Level, Callable[[bytes | None], None]]
+"""A pending scan page: its request, start time and level, and the callback for the response."""
 
 
 class CheckedService(ClientService):
@@ -189,9 +190,11 @@ class Front:
     def _list(self, data: bytes, then: Callable[[bytes | None], None]) -> None:
         if self.is_over or self.is_closed:
             return
-        request = list_of(self.service.validator, kv_pb2.ListRequest.FromString(data), _PAGE_MS)
+        sent = kv_pb2.ListRequest.FromString(data)
+        request = list_of(self.service.validator, sent, _PAGE_MS)
+        level = self.world.watch.levels.begin(request.span.start, sent.consistency, sent.region)
         session = self.service._open_session()
-        self._pages[session] = (request, self.world.now_us, then)
+        self._pages[session] = (request, self.world.now_us, level, then)
         self._host.submit(ClientLists(session, (request,)))
 
     def on_page(self, session: SessionId, page: ListResult | Failure) -> None:
@@ -199,11 +202,11 @@ class Front:
         if session not in self._pages:  # The executor has requested it.
             self.service.answer_scan(session, page)
             return
-        request, began_us, then = self._pages.pop(session)
+        request, began_us, level, then = self._pages.pop(session)
         if isinstance(page, Failure):
             then(None)
             return
-        check_page(self.world, self.node, request, page, began_us)
+        check_page(self.world, self.node, request, page, began_us, level)
         then(encode_page(self.service.validator, request, page).SerializeToString())
 
     def changes(
