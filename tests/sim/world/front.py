@@ -59,6 +59,7 @@ class CheckedService(ClientService):
             world.limits,
             cluster_key=CLUSTER_KEY,
             now_us=host.pump.clock.now_us,
+            number=host.number,
         )
         super().__init__(
             host.incarnation,
