@@ -31,6 +31,7 @@ from kvnode.core.ring.membership import (
     TransferAction,
     can_decide,
 )
+from kvnode.core.ring.types import Consistency
 from tests.sim.checks.invariants import unmade
 from tests.sim.world.atlas import Atlas
 from tests.sim.world.host import Host
@@ -90,7 +91,7 @@ class Operator:
                 self.request_change(chance, self._alteration(args))
             case "level":
                 keyspace = chance.choice(self._world.keyspaces).name
-                self.request_change(chance, AlterKeyspace(keyspace, {"consistency": args["level"]}))
+                self.request_change(chance, AlterKeyspace(keyspace, {"consistency": Consistency(args["level"])}))
             case "add_region":
                 return self._add_region(chance)
             case "remove_region" | "lose_region":

@@ -9,6 +9,7 @@ from kvnode.core.batch import Family
 from kvnode.core.messages import NodeNumber, PeerMessage
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.membership import RemoveNode, SetNode
+from kvnode.core.ring.types import Consistency
 from tests.sim.bugs.histories.moves import BRING_RECORDS
 from tests.sim.bugs.planted import history
 from tests.sim.checks.healing import end_well
@@ -106,7 +107,7 @@ def a_keyspace_becomes_global_before_a_local_write_has_spread(stage: RegionStage
     stage.hold(is_exchange)
     stage.put_on_two()
     stage.reconnect()
-    stage.world.change(1, b"level", AlterKeyspace("default", {"consistency": "global"}))
+    stage.world.change(1, b"level", AlterKeyspace("default", {"consistency": Consistency.GLOBAL}))
     stage.run(5)
     stage.separate(stage.eu[:2])
     stage.get(stage.us[0])
