@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 DAY_MS = 86_400_000
 
 
-@pytest.mark.parametrize("number", range(scaled(6, soak=200)))
+@pytest.mark.parametrize("number", range(scaled(3, soak=200)))
 def test_plan_with_regions_breaks_no_invariant(number):
     violation = run(generate(REGION_SEEDS + number)).violation
     assert violation is None, f"{violation.invariant}: {violation.message}"

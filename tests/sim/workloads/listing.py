@@ -99,7 +99,12 @@ class Listing:
 
 
 def check_page(
-    world: Cluster, node: NodeNumber, request: ClientList, page: ListResult, began_us: int, level: Level
+    world: Cluster,
+    node: NodeNumber,
+    request: ClientList,
+    page: ListResult,
+    began_us: int,
+    level: Level,
 ) -> None:
     """Check a page at the instant that a node returns it, raising `Broken` on a violation."""
     span = request.span

@@ -91,7 +91,9 @@ class Operator:
                 self.request_change(chance, self._alteration(args))
             case "level":
                 keyspace = chance.choice(self._world.keyspaces).name
-                self.request_change(chance, AlterKeyspace(keyspace, {"consistency": Consistency(args["level"])}))
+                self.request_change(
+                    chance, AlterKeyspace(keyspace, {"consistency": Consistency(args["level"])})
+                )
             case "add_region":
                 return self._add_region(chance)
             case "remove_region" | "lose_region":

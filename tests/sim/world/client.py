@@ -169,7 +169,8 @@ class Client:
 
     def level_at_end(self, level: Level, began_us: int) -> Level:
         """Return the level of a call that ends now."""
-        region = Level.MOVED if self._moved_us >= began_us else level.region
+        has_moved = self._moved_us > began_us or self.region != level.region
+        region = Level.MOVED if has_moved else level.region
         return level._replace(region=region, last_epoch=self.cluster.topology.epoch)
 
     # ---- operations ----------------------------------------------------------------------
