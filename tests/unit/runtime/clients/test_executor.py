@@ -155,9 +155,17 @@ async def test_cancelled_batch_ends_its_session_and_drops_its_queued_increment()
     second.cancel()
     await turns()
     assert host.open_sessions == 1
-    writer = host.executor._increments._writers.of(host.writes[0].key)
+    writer = host.executor._increments._writers.of((host.writes[0].key, None))
     assert [waiter.requester.is_cancelled for _, waiter in writer.waiting] == [True]
     first.cancel()
+
+
+def test_a_local_increment_does_not_wait_for_a_global_one_of_the_same_counter() -> None:
+    host, levels = ScriptedHost(None, None), ["global", "local"]
+    for level in levels:
+        add = Write("", b"n", Increment(b"1"), consistency=level)
+        host.executor.start([add], ME, lambda *_: None)
+    assert [write.scope.level for write in host.writes] == levels
 
 
 def test_result_is_reported_while_another_request_of_its_batch_is_unanswered() -> None:
