@@ -323,7 +323,7 @@ class Node:
             self.pages.end(is_busy=self.is_serving(now))
             self._pages_due_at = self.pages.next_wake()
         if self.feed.due_at is not None or self.feed.local.pending:
-            is_sure = self._skews.is_confirmed(len(replica.topology.members))
+            is_sure = self._is_time_sure()
             self.feed.run(out, now, wall_ms if is_sure else 0)
         if EVICTION_SESSION in out.clients:
             self._services.wake()
@@ -503,8 +503,15 @@ class Node:
             self._services.wake(proposes_at)
         self._conflict_changes = self.replica.conflicts.changes
 
+    def _is_time_sure(self) -> bool:
+        # A region that is cut off keeps serving, so the work that depends on the time must go on.
+        topology, skews = self.replica.topology, self._skews
+        return skews.is_confirmed(len(topology.members)) or (
+            topology.is_multi_region and skews.is_confirmed_in_region(topology, self.number)
+        )
+
     def _tick(self) -> Tick:
-        is_sure = self._skews.is_confirmed(len(self.replica.topology.members))
+        is_sure = self._is_time_sure()
         is_busy, has_space = self.is_serving(self._now), self.replica.has_reserve
         return Tick(self._now, self._wall_ms, self._out, is_busy, is_sure, has_space)
 

@@ -76,7 +76,8 @@ class Tick(NamedTuple):
     """
     is_time_sure: bool = True
     """Whether a majority of the members confirm this node's wall clock. Irreversible work that
-    depends on the time of day, such as purging tombstones, runs only while this is True.
+    depends on the time of day, such as purging tombstones, runs only while this is True. A majority
+    of the node's own region suffices, unless another region contradicts it.
     """
     has_disk_space: bool = True
 

@@ -16,6 +16,7 @@ clock in the very next turn. See docs/decisions/0021-whose-time-counts.md.
 from __future__ import annotations
 
 from kvnode.core.messages import Instant, NodeNumber, PeerClock
+from kvnode.core.ring.topology import Topology
 
 NEWS_MS = 50
 """Clock skew is re-evaluated when a wall clock's offset changes by more than this many ms."""
@@ -78,6 +79,20 @@ class ClockSkews:
         clock.
         """
         return 2 * (1 + self._agreeing) > members
+
+    def is_confirmed_in_region(self, topology: Topology, own: NodeNumber) -> bool:
+        """Return whether a majority of this node's region agrees with its clock, and no reachable
+        node of another region disagrees. A node that is alone in its region confirms nothing.
+        """
+        agreeing = 1
+        for node in self._up & self._offsets_ms.keys():
+            agrees = abs(self._offsets_ms[node] - self._own_ms) <= self._max_skew_ms
+            if not topology.is_remote(own, node):
+                agreeing += agrees
+            elif not agrees:
+                return False
+        size = sum(not topology.is_remote(own, node) for node in topology.region_of)
+        return agreeing > 1 and 2 * agreeing > size
 
     def on_clock(self, clock: PeerClock) -> None:
         """Record a reading of a peer's wall clock. A reading can arrive before the peer is marked

@@ -239,3 +239,14 @@ def test_the_ring_is_shown(run: Run) -> None:
         code, out, _ = run("ring", "--seeds", node.address)
     assert code == 0
     assert out.startswith("cluster far · epoch 2 · 2 partitions · n = 1")
+
+
+def test_status_shows_the_lag_of_an_unreachable_region(run: Run, cluster: LocalCluster) -> None:
+    status = status_of("n2")
+    status.cluster_id, status.region = load(cluster.directory).cluster_id, "eu"
+    status.region_links.add(region="us", nodes=3, lag_ms=90_000, is_lag_partial=True)
+    with FakeNode(status, port=cluster.nodes["n2"].port):
+        shown = json.loads(run("status", "--data", cluster.directory, "--json")[1])
+        text = run("status", "--data", cluster.directory)[1]
+    assert [(each["peer_region"], each["lag_s"]) for each in shown["region_links"]] == [("us", 90)]
+    assert "Region eu cannot reach region us (lag: at least 90 s)" in text

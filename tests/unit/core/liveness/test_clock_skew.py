@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.core.liveness.clock_skew import NEWS_MS, ClockSkews, PeerClockReport
 from kvnode.core.messages import NodeNumber, PeerClock
+from tests.support.core.topologies import born_in_regions
 from tests.unit.core.builders import NOW, WALL_MS, at
 
 A, B, C = NodeNumber(2), NodeNumber(3), NodeNumber(4)
@@ -129,3 +130,13 @@ def test_down_peer_does_not_confirm_the_clock() -> None:
     found.on_clock(clock(A, 0))
     found.on_down(A)
     assert not found.is_confirmed(3)
+
+
+def test_a_region_confirms_its_own_clock_unless_another_region_contradicts_it():
+    topology, skews = born_in_regions(eu=3, us=3), ClockSkews(max_skew_ms=1_000)
+    skews.begin(NOW, WALL_MS)
+    assert not skews.is_confirmed_in_region(born_in_regions(eu=1, us=3), 1)
+    for node, ahead_ms, is_confirmed in ((4, 0, False), (2, 0, True), (5, 9_000, False)):
+        skews.on_clock(clock(node, ahead_ms))
+        skews.on_up(node)
+        assert skews.is_confirmed_in_region(topology, 1) is is_confirmed

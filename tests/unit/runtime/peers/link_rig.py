@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import grpc
 
+from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import Instant, PeerMessage, PeerUp, ReplicaRead, ReplicaWrite, WriteKind
 from kvnode.core.ring.topology import Member, NodeId, Topology
 from kvnode.core.settings import Limits
@@ -21,6 +23,7 @@ from kvnode.runtime.peers.transport import StreamTransport
 from kvnode.runtime.pump import now_us, wall_ms
 from kvproto import peer_pb2
 from kvproto.status import Code, StreamEnded
+from tests.support.core.topologies import born_in_regions
 from tests.support.fakes.pump import FakePump
 from tests.support.headers import Header, new_frame
 from tests.support.processes.nodes import free_base
@@ -122,9 +125,14 @@ class OtherNode:
 class Rig:
     """n1's links to n2; `async with` ends them."""
 
-    def __init__(self, *, starts: bool = True, **limits: Any) -> None:
+    def __init__(self, *, starts: bool = True, is_remote: bool = False, **limits: Any) -> None:
         self.port = free_base(1)
         self.cluster = pair(self.port)
+        if is_remote:
+            regional = born_in_regions(eu=1, us=1)
+            one, other = regional.members
+            other = replace(other, address=f"127.0.0.1:{self.port}")
+            self.cluster = replace(regional, members=(one, other))
         self.starts = starts
         self.driven = Driven(self.cluster, **limits)
         self.limits = self.driven.node.limits
@@ -133,6 +141,8 @@ class Rig:
         self.identity = NodeIdentity(self.driven.node, NodeId("n1"), self.driven.engine, 11)
         self.identity.start_incarnation()
         self.other = OtherNode(self.port, self.cluster)
+        if is_remote:
+            self.other.hello.feature_level = FeatureLevel.REGIONS
         self.replies: list[PeerMessage] = []
         self.tasks = asyncio.TaskGroup()
 

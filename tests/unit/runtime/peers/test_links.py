@@ -12,6 +12,7 @@ from kvnode.core.messages import (
     PeerDown,
     PeerReplies,
     PeerResponsive,
+    PeerRoundTrip,
     PeerSuspect,
     PeerUp,
     ReplicaReadReply,
@@ -241,3 +242,17 @@ def test_cancellation_at_the_moment_a_stream_breaks_stops_the_link(
     monkeypatch.setattr(transport, "dial", dial)
     monkeypatch.setattr(transport, "parse_hello", lambda _: Mock(epoch=0))
     asyncio.run(ends())
+
+
+@pytest.mark.threshold("kvnode.core.settings._REMOTE_FRAME_BYTES")
+async def test_a_link_to_another_region_is_measured_and_sends_small_frames() -> None:
+    async with Rig(is_remote=True) as rig:
+        await rig.up()
+        assert (await rig.events.next(PeerRoundTrip)).microseconds > 0
+        rig.links.send(2, [write(number, 60_000) for number in range(1, 9)])
+        received = 0
+        while received < 8 * 60_000:
+            size = (await rig.other.next_request())[1].ByteSize()
+            assert size < 5 * 60_000
+            received += size
+        assert rig.peer.codec.sent_bytes["us"] >= received
