@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import heapq
-from itertools import count
+from itertools import count, groupby
 
+from kvnode.core.background_messages import EXCHANGE_REQUESTS, EXCHANGE_RESPONSES
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import Instant, PeerRoundTrip
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import encode
 from kvnode.runtime.admin.regions import RegionReport
+from kvnode.runtime.events import as_events
 from kvnode.runtime.peers.link import payload
 from tests.support.core.cluster import Cluster
 from tests.support.core.topologies import born_in_regions
 from tests.unit.core.builders import SECOND_US, record, version
 
-_TICK_US = 5_000
+_TICK_US = 20_000
 
 
 def two_regions(size: int, *, partitions: int = 4) -> Topology:
@@ -32,7 +34,7 @@ def two_regions(size: int, *, partitions: int = 4) -> Topology:
 class WideCluster(Cluster):
     """Messages between regions take time. As on real nodes, a full send queue ends its link."""
 
-    def __init__(self, topology, limits=None, *, delay_ms=40, bytes_per_s=10**9):
+    def __init__(self, topology, limits=None, *, delay_ms=40, bytes_per_s=10**12):
         self.overflows = 0
         self.crossed_bytes = 0
         self._limits = limits or Limits()
@@ -75,12 +77,7 @@ class WideCluster(Cluster):
             self.sent.clear()
         raise AssertionError(f"the replicas still differ after {most} s")
 
-    def step(self):
-        """Like `Cluster.step`, but put a message for the other region on the link."""
-        if self.scans or not self.topology.is_remote(*self.network[0][:2]):
-            super().step()
-            return
-        envelope = self.network.popleft()
+    def _cross(self, envelope):
         pair, size = envelope[:2], payload(envelope.message)
         if not self._is_linked(*pair):
             return
@@ -95,13 +92,29 @@ class WideCluster(Cluster):
 
     def deliver(self):
         """Deliver the messages within the regions, and those that have crossed the link."""
-        super().deliver()
-        while self._crossing and self._crossing[0][0] <= self.now:
-            self.receive(*heapq.heappop(self._crossing)[2])
-            super().deliver()
+        while self.network or self.scans or (self._crossing and self._crossing[0][0] <= self.now):
+            while self.scans:
+                self.step()
+            arrived = []
+            while self.network:
+                envelope = self.network.popleft()
+                if self.crosses_regions(*envelope):
+                    self._cross(envelope)
+                elif self._is_linked(*envelope[:2]) and not self.drops(*envelope):
+                    arrived.append(envelope)
+            while self._crossing and self._crossing[0][0] <= self.now:
+                arrived.append(heapq.heappop(self._crossing)[2])
+            # Messages share turns as they do in a frame, which makes long repairs much cheaper.
+            for (sender, receiver, kind), frame in groupby(arrived, lambda e: (*e[:2], type(e[2]))):
+                messages = [each.message for each in frame]
+                if kind in (*EXCHANGE_REQUESTS, *EXCHANGE_RESPONSES):
+                    for message in messages:
+                        self.receive(sender, receiver, message)
+                else:
+                    self.turn(receiver, *as_events(sender, messages))
 
     def advance(self, seconds):
-        """Let time pass. Timers fire up to 5 ms late, so that they share turns."""
+        """Let time pass. Timers fire up to 20 ms late, so that they share turns."""
         end = self.now + round(seconds * SECOND_US)
         self.deliver()
         while self.now < end:

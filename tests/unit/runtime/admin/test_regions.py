@@ -46,7 +46,7 @@ def test_metrics_are_labelled_with_both_regions():
     pair = {"own_region": "eu", "peer_region": "us"}
     found = {one.name: one.value for each in families for one in each.samples if one.labels == pair}
     assert found == {
-        "kvnode_region_lag_seconds": pytest.approx(3, abs=0.01),
+        "kvnode_region_lag_seconds": pytest.approx(3, abs=0.02),
         "kvnode_region_reachable_nodes": 1,
         "kvnode_region_round_trip_seconds": 0.08,
         "kvnode_region_sent_bytes_total": 9,
