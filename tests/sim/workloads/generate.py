@@ -133,10 +133,11 @@ def generate(
     chance = random.Random(f"{seed} plan")
     nodes_drawn = chance.choice((3, 4, 4, 5, 5, 5, 5, 6, 7))
     nodes = nodes or nodes_drawn
-    if seed >= REGION_SEEDS:
-        nodes = sum(count for _, count, _ in layout_of(seed))
     safety_us = chance.choice(_SAFETY_S) * _SECOND_US
     liveness_us = chance.choice((0, 8, 12)) * _SECOND_US
+    if seed >= REGION_SEEDS:  # Twice the replicas make every second of a plan more costly.
+        nodes = sum(count for _, count, _ in layout_of(seed))
+        safety_us, liveness_us = min(safety_us, 5 * _SECOND_US), min(liveness_us, 8 * _SECOND_US)
     limits, others = ({}, {}) if is_usual else _knobs(seed)
     faults = mishaps.draw(seed, nodes=nodes, safety_us=safety_us)
     clients = _clients(seed)

@@ -54,6 +54,8 @@ def with_regions(plan: Plan) -> Plan:
     kept = [each for each in plan.faults if each.args.get("what") != "alter"]
     if chance.random() < 0.6:  # The first region must serve on its own.
         plan = replace(plan, core=tuple(range(1, layout[0][1] + 1)))
+    if plan.limits and chance.random() < 0.5:
+        plan = replace(plan, limits=plan.limits | {"remote_silence_ms": 2_000})
     return replace(
         plan,
         regions=layout,

@@ -56,7 +56,7 @@ def one_copy_of_a_local_write_is_damaged_and_the_other_is_away(stage: RegionStag
     stage.put(damaged, b"old")
     stage.run(1)
     stage.put_on_two()
-    stage.world.hosts[damaged].disk.unreadable(Family.RECORDS, stage.key)
+    stage.world.hosts[damaged].disk.garble(Family.RECORDS, stage.key, 20)
     stage.leave_out(away)
     for _ in range(3):
         stage.get(behind)
