@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from kvnode.core.antientropy import former_replica
 from kvnode.core.handoff import fallback
 from kvnode.core.integrity import damaged
 from kvnode.core.ring import member_status, targets
 from kvnode.core.ring.keyspaces import comparisons, replication_change
-from tests.sim.bugs.planted import Place, mutant
+from tests.sim.bugs.planted import Place, everywhere, mutant
 
 
 def _no_condition(*_: object, **__: object) -> tuple[()]:
@@ -59,4 +60,8 @@ def _handing_over() -> Sequence[Place]:
 @mutant("a level changes at once", breaks="5-read-is-current")
 def _changing_the_level() -> Sequence[Place]:
     """Reads become global before the local writes have reached a global quorum."""
-    return [(replication_change, "_can_switch_at_once", lambda *_, **__: True)]
+
+    def broken(keyspace, now, epoch):
+        return replace(keyspace, **now._asdict(), since=epoch)
+
+    return everywhere(replication_change.altered, broken)

@@ -13,7 +13,7 @@ from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.versions.record import DamagedRecord, metadata_of, verify
 from tests.sim.checks.excuses import Excuse, Granted
-from tests.sim.checks.history import NOT_APPLIED, OK, UNCERTAIN
+from tests.sim.checks.history import NOT_APPLIED, OK, UNCERTAIN, Level
 from tests.sim.checks.story import Broken
 from tests.sim.world.keys import storage_key
 from tests.sim.world.redis_front import ConnectionLost
@@ -127,13 +127,19 @@ class TypedHistory:
         return self.is_settled(write, read, granted) or (
             write.outcome == OK
             and write.ended_us <= read.began_us
+            and self.world.watch.levels.sees(self.name, self._level(read), self._level(write))
             and not self._may_be_missed(write, granted)
             and not self._may_use_fallback(read, granted)
         )
 
     def may_be_stale(self, write: Command, granted: Granted) -> bool:
         """Return whether any read of this key may have missed a write after its acknowledgement."""
+        if self.world.watch.levels.has_local_calls(self.name):
+            return True
         return self._may_be_missed(write, granted) or self._may_use_fallback(write, granted)
+
+    def _level(self, command: Command) -> Level:
+        return Level("", self.world.regions.get(command.node, ""))
 
     def _may_be_missed(self, write: Command, granted: Granted) -> bool:
         world = self.world
@@ -141,7 +147,6 @@ class TypedHistory:
         is_hinted = any(key.startswith(self.name) for key in world.watch.hinted)
         return (
             world.watch.may_be_lost_since(self.name, write.began_us, granted)
-            or world.watch.levels.has_local_calls(self.name)
             or (Excuse.SMALL_QUORUMS in granted and is_small)
             or (Excuse.SLOPPY_STALE_READ in granted and is_hinted)
         )
