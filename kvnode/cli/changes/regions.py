@@ -39,7 +39,7 @@ def remove(arguments: Arguments) -> int:
     words += ["--lost"] * arguments.lost + ["--accept-loss"] * arguments.accept_loss
     words += ["--home", arguments.home] if arguments.home else []
     with target.client(arguments) as client:
-        if arguments.lost:
+        if arguments.lost and any(each.name == arguments.name for each in client.topology.regions):
             _show_lag(arguments.name, client.topology)
         return members.carry_out([words], client, arguments)
 
@@ -87,6 +87,7 @@ def _show_lag(region: str, known: kvclient.Topology) -> None:
     statuses = [each for each in admin_rpc.statuses(others).values() if not isinstance(each, str)]
     links = [link for each in statuses for link in each.region_links if link.region == region]
     if not links:
+        print(f"The lag of region {region} is unknown")
         return
     lag = terminal.seconds(max(link.lag_ms for link in links) / 1_000)
     if len(links) < len(others) or any(link.is_lag_partial for link in links):

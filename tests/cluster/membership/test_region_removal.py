@@ -10,7 +10,7 @@ import pytest
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.types import Region
 from kvnode.runtime.settings import config
-from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
+from tests.support.processes.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
 
 pytestmark = pytest.mark.slow
 
@@ -58,6 +58,7 @@ def test_one_command_removes_a_lost_region_without_a_majority(
         assert config.parse(file.read_text()).regions == (Region("us", 2),)
         assert db.get_many(KEYS) == [b"v"] * len(KEYS)
         db.create_keyspace("carts")
+        wait_for_topology(db)
         assert db.put_if("lock", b"mine", absent=True)
 
         file.write_text(old_config)
@@ -76,6 +77,7 @@ def test_a_majority_removes_a_lost_region_and_then_a_healthy_one(
         nodes.wait_linked()
         printed = remove(nodes, "ap", "--lost", "--accept-loss")
         assert "global requests, conditional calls and topology changes fail" in printed
+        until(lambda: nodes.status("n1").epoch == nodes.status("n2").epoch)
         remove(nodes, "us")
         until(lambda: nodes.node("n2").process() is None, what="the exit of the removed node")
         assert db.get_many(KEYS) == [b"v"] * len(KEYS)
