@@ -131,7 +131,7 @@ def _lists_before_and_after(
     is empty and a dropped one needs no replicas. If any keyspaces are changing their n, only the
     lists of those keyspaces are returned.
     """
-    if (region := changing_region(after)) and not (after.transfers or after.goals):
+    if region := changing_region(after):
         n = topology.keyspaces[0].n
         return [owners[:n] for owners in topology.owner_numbers], final_lists(after, region)
     if filling := _filling(after):

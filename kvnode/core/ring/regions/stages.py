@@ -17,7 +17,7 @@ from dataclasses import replace
 from kvnode.core.ring.assignment.ownership import assign
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.membership import departing
-from kvnode.core.ring.preference_lists import terms_after
+from kvnode.core.ring.preference_lists import PreferenceLists, terms_after
 from kvnode.core.ring.region_layout import arranged, changing_region, placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import (
@@ -68,6 +68,9 @@ def with_state(topology: Topology, name: str, state: RegionState) -> Topology:
 
 def final_lists(topology: Topology, region: Region) -> list[PreferenceList]:
     """Return the preference lists as they will be once this region has joined or left."""
+    lists = PreferenceLists(topology, topology.epoch)
+    ends = tuple(lists.goals.get(each) or lists.end(each) for each in range(topology.partitions))
+    topology = replace(topology, owner_numbers=ends, transfers=(), goals=())
     placed = placed_regions(topology)
     if region.state is RegionState.JOINING:
         return [*(topology if region in placed else _widened(topology, region)).owner_numbers]

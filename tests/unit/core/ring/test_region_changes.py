@@ -132,6 +132,12 @@ def test_a_plan_counts_the_new_replicas_and_names_the_losses_that_the_cluster_su
     assert sum(survived in warning for warning in found.warnings) == 3
 
 
+def test_a_plan_moves_nothing_to_the_survivors_of_a_lost_region_and_a_lost_node():
+    topology = cluster(eu=3, us=3)
+    changes = [RemoveRegion("eu", True, True, "us"), RemoveNode("us0", lost=True)]
+    assert plan(topology, changes, view_of(topology)).copies == 0
+
+
 def test_removing_a_lost_region_is_a_recovery_only_without_a_majority():
     assert is_recovery(with_recovery([LOSE_US], cluster(eu=3, us=3), {}))
     assert not is_recovery(with_recovery([LOSE_US], cluster(eu=3, us=3, ap=1), {}))
