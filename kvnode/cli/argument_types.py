@@ -9,6 +9,7 @@ import argparse
 import codecs
 import math
 import os
+import re
 import signal
 from collections.abc import Callable
 from datetime import UTC, tzinfo
@@ -82,6 +83,28 @@ def peer(text: str) -> tuple[str, str]:
     if not equals or not name:
         raise _expected("ID=HOST:PORT", text)
     return name, address(where)
+
+
+def regions(most_nodes: int) -> Callable[[str], dict[str, int]]:
+    """Return a parser for NAME=NODES,… with at least two regions and at most `most_nodes` nodes."""
+
+    def read(text: str) -> dict[str, int]:
+        parts = [
+            re.fullmatch(r"([^\W_][\w.-]{0,63})=(\d{1,9})", one.strip(), re.ASCII)
+            for one in text.split(",")
+        ]
+        found = {part[1]: int(part[2]) for part in parts if part}
+        if not 1 < len(found) == len(parts) or 0 in found.values():
+            raise _expected("two or more regions with their nodes, such as eu=3,us=3", text)
+        if sum(found.values()) > most_nodes:
+            raise _expected(f"at most {most_nodes} nodes in all", text)
+        return found
+
+    return read
+
+
+delay_ms = integer("a whole number of milliseconds", 0, 10_000)
+"""Parses the one-way delay of a link."""
 
 
 def encoding(text: str) -> str:

@@ -43,7 +43,7 @@ GROUPS: dict[str, tuple[str, ...]] = {
     ),
     "Manage keyspaces": ("keyspace list", "keyspace create", "keyspace alter", "keyspace drop"),
     "Scale and replace nodes": ("plan", "add", "remove", "replace", "set", "transfers", "recover"),
-    "Manage regions": ("region add", "region remove"),
+    "Manage regions": ("region add", "region remove", "region cut", "region heal", "region delay"),
     "Monitor and repair": (
         "status", "ring", "hints", "wait-converged", "repair", "conflicts", "why-not-reaped",
         "inspect",

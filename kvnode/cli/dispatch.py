@@ -25,7 +25,8 @@ _READ_ONLY = (
 _SET_OWN_OUTCOME = (
     "add", "bench", "delete", "down", "incr", "keyspace alter", "keyspace create", "keyspace drop",
     "kill", "load", "next", "put", "recover", "remove", "repair", "replace", "set", "start",
-    "touch", "transfers", "up", "region add", "region remove",
+    "touch", "transfers", "up", "region add", "region remove", "region cut", "region heal",
+    "region delay",
 )  # fmt: skip
 _OUTCOMES = {
     **dict.fromkeys(_READ_ONLY, "the output is incomplete; nothing was changed"),

@@ -21,7 +21,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Protocol
 
+from kvclient import Topology
 from kvclient._api.async_client import AsyncClient
+from kvclient._routing.regions import ANY_REGION
 from kvclient.errors import InvalidRequest, KVError, UnknownKeyspace
 from kvclient.testing.files import KitError
 from kvclient.testing.nemesis import Event
@@ -186,7 +188,7 @@ def _is_temporary(error: KVError) -> bool:
 
 async def change(
     nodes: Mapping[str, NodeProcess], watch: Callable[[int], None], wanted: str, timeout_s: float
-) -> None:
+) -> Topology:
     """Change a cluster's membership, and wait until the change is complete.
 
     Args:
@@ -194,6 +196,9 @@ async def change(
         watch: Called with the pid of each node that is started.
         wanted: The change, as for `AsyncClient.change` but without addresses.
         timeout_s: The timeout for the whole change.
+
+    Returns:
+        The topology after the change.
 
     Raises:
         KitError: The change is invalid or timed out, or a joining node crashed.
@@ -207,7 +212,7 @@ async def change(
     try:
         async with asyncio.timeout(timeout_s), AsyncExitStack() as stack:
             # No `async with`: the client connects on first use, and again after a timeout.
-            client = AsyncClient(seeds, session=False, timeout=_ANSWER_S)
+            client = AsyncClient(seeds, session=False, timeout=_ANSWER_S, region=ANY_REGION)
             stack.push_async_callback(client.close)
             names = {node.files.id for node in joining}, {node.files.id for node in leaving}
             while not await _request_change(client, words, *names):
@@ -220,6 +225,7 @@ async def change(
                 await asyncio.to_thread(node.see_off)
             while any(node.pid is not None for node in leaving):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
+            return client.topology
     except TimeoutError as error:
         raise KitError(f"the change did not finish within {timeout_s:.0f} s: {wanted}") from error
 

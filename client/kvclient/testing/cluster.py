@@ -29,6 +29,7 @@ from urllib.parse import quote
 
 from kvclient._api.async_client import AsyncClient
 from kvclient._api.client import Client
+from kvclient._routing.regions import ANY_REGION
 from kvclient.errors import KVError
 from kvclient.testing import changing
 from kvclient.testing.certificates import make_certificates, use
@@ -42,11 +43,21 @@ from kvclient.testing.files import (
     NodeFiles,
     in_memory,
     make_folder,
+    with_regions,
 )
 from kvclient.testing.links import Links
 from kvclient.testing.ports import Ports
 from kvclient.testing.process import END_S, NodeProcess, command_found, figure, until
-from kvclient.testing.shapes import Flow, Groups, flows_between, flows_cut, groups_of
+from kvclient.testing.shapes import (
+    ALL_REGIONS,
+    Flow,
+    Groups,
+    flows_across,
+    flows_between,
+    flows_cut,
+    groups_of,
+    region_delays,
+)
 from kvproto.tls import usual
 
 NODES_MAX = 50
@@ -81,9 +92,13 @@ class Cluster:
         memory: Whether the nodes keep their data only in memory: up to 1 GiB each, unless
             `settings` has `memory_store_bytes`. A restarted node is ready once it has refilled from
             the other replicas, so start all stopped nodes in one call.
+        regions: The number of nodes in each region, such as `{"eu": 3, "us": 3}`, in place of
+            `nodes`. The default keyspace is then `local` with `resolve = "newest"`, unless
+            `settings` declares it.
+        delay_ms: The delay between regions, each way.
 
     Raises:
-        ValueError: `nodes` is out of range.
+        ValueError: A number of nodes is out of range, or `delay_ms` lacks regions or links.
     """
 
     def __init__(
@@ -98,11 +113,22 @@ class Cluster:
         newcomers: int = 0,
         is_secured: bool = False,
         memory: bool = False,
+        regions: Mapping[str, int] | None = None,
+        delay_ms: float = 0,
     ) -> None:
+        if regions:
+            if min(regions.values()) < 1:
+                raise ValueError(f"every region needs at least one node, got {dict(regions)}")
+            nodes, settings = sum(regions.values()), with_regions(settings, regions)
+        if delay_ms and not (regions and links):
+            raise ValueError("delay_ms needs regions, and cannot be combined with links=False")
         if not 1 <= nodes <= NODES_MAX:
             raise ValueError(f"a test cluster must have 1 to {NODES_MAX} nodes, not {nodes}")
         everyone = tuple(f"n{number}" for number in range(1, nodes + newcomers + 1))
         self.ids, self.newcomers = everyone[:nodes], everyone[nodes:]
+        places = [name for name, count in (regions or {}).items() for _ in range(count)]
+        self._region_of = dict(zip(self.ids, places, strict=False))
+        self._region_delays_ms = {ALL_REGIONS: delay_ms}
         self._given = directory
         self._settings = in_memory(settings) if memory else settings
         self._has_links = links
@@ -161,6 +187,7 @@ class Cluster:
             self._settings,
             newcomers=len(self.newcomers),
             is_secured=self._is_secured,
+            region_of=self._region_of,
         )
         if self._is_secured:
             make_certificates(self._command, self._directory, files.values())
@@ -171,6 +198,7 @@ class Cluster:
             self._nodes[name] = NodeProcess(files[name], command, self._more, tls)
         for name in self.newcomers:
             self._nodes[name].see_off()
+        self._apply_delays()
 
     def close(self) -> None:
         """Kill all nodes, and release the ports and the temporary directory. Idempotent.
@@ -231,6 +259,14 @@ class Cluster:
         """The ids of the nodes whose processes are running, including paused ones."""
         return tuple(name for name, node in self._nodes.items() if node.pid is not None)
 
+    @property
+    def regions(self) -> dict[str, tuple[str, ...]]:
+        """The ids of each region's nodes. It is empty for a cluster created without `regions`."""
+        return {
+            region: tuple(name for name, its in self._region_of.items() if its == region)
+            for region in self._region_of.values()
+        }
+
     def node(self, name: str) -> NodeFiles:
         """Return the address and file paths of the node with id `name`."""
         return self._node(name).files
@@ -271,14 +307,20 @@ class Cluster:
         return figure(page if series in page else node.page("/metrics"), metric)
 
     def client(self, **options: Any) -> Client:
-        """Return a `kvclient.Client` for this cluster. `options` are passed to its constructor."""
-        return Client(self.seeds, **options)
+        """Return a `kvclient.Client` for this cluster. `options` are passed to its constructor.
+
+        The client is in the first region, unless `options` has `region`.
+        """
+        return Client(self.seeds, **self._in_first_region() | options)
 
     def async_client(self, **options: Any) -> AsyncClient:
         """Return a `kvclient.AsyncClient` for this cluster. `options` are passed to its
         constructor.
         """
-        return AsyncClient(self.seeds, **options)
+        return AsyncClient(self.seeds, **self._in_first_region() | options)
+
+    def _in_first_region(self) -> dict[str, Any]:
+        return {"region": next(iter(self.regions), ANY_REGION)}
 
     def via(self, name: str, keyspace: str = "default") -> Coordinator:
         """Return an object whose blocking `get` and `put` go through one node, without retries.
@@ -418,7 +460,10 @@ class Cluster:
 
     async def async_change(self, wanted: str, timeout_s: float = changing.CHANGE_S) -> None:
         """The async version of `change`, with the same arguments and errors."""
-        await changing.change(self._nodes, self._relay.watch, wanted, timeout_s)
+        topology = await changing.change(self._nodes, self._relay.watch, wanted, timeout_s)
+        if self._region_of:
+            self._region_of = {member.id: member.region for member in topology.members}
+            self._apply_delays()
 
     # ---- the network -----------------------------------------------------------------------------
 
@@ -463,6 +508,18 @@ class Cluster:
         """
         self.cut_flows([*self._relay.cut_flows, self._flow(source, sink)])
 
+    def cut_region(self, region: str) -> None:
+        """Cut a region off from all others, in addition to earlier cuts. Clients still reach it.
+
+        Args:
+            region: The region's name.
+
+        Raises:
+            KitError: The region is unknown, or the cluster was created with `links=False`.
+        """
+        self._refuse_unknown_region(region)
+        self.cut_flows([*self._relay.cut_flows, *flows_across(self._region_of, region)])
+
     def cut_flows(self, flows: Iterable[Flow]) -> None:
         """Block exactly the given one-way links between nodes, and heal all others. Blocked traffic
         stalls.
@@ -474,10 +531,7 @@ class Cluster:
             KitError: A pair names the same node twice, or the cluster was created with
                 `links=False`.
         """
-        if not self._has_links:
-            raise KitError(
-                "cannot cut the network between nodes: this cluster was created with links=False"
-            )
+        self._require_links("cut")
         self._relay.cut([self._flow(*flow) for flow in flows])
 
     def heal(self) -> None:
@@ -499,14 +553,32 @@ class Cluster:
         Raises:
             KitError: The cluster was created with `links=False`.
         """
-        if not self._has_links:
-            raise KitError(
-                "cannot slow the network between nodes: this cluster was created with links=False"
-            )
+        self._require_links("slow")
         self._flows_at(where)  # validate before storing it
         self._slowed_ms[where] = delay_ms
+        self._apply_delays()
+
+    def delay_region(self, region: str, delay_ms: float) -> None:
+        """Set the delay between a region and all others, in place of the earlier one.
+
+        Args:
+            region: The region's name.
+            delay_ms: The delay each way.
+
+        Raises:
+            KitError: The region is unknown, or the cluster was created with `links=False`.
+        """
+        self._require_links("slow")
+        self._refuse_unknown_region(region)
+        self._region_delays_ms.pop(region, None)
+        self._region_delays_ms[region] = delay_ms
+        self._apply_delays()
+
+    def _apply_delays(self) -> None:
+        between = region_delays(self._region_of, self._region_delays_ms)
+        slowed: list[tuple[str | Flow, float]] = [*self._slowed_ms.items(), *between.items()]
         # Sort so that the longest delay of a link is applied last.
-        slowed = sorted(self._slowed_ms.items(), key=lambda each: each[1])
+        slowed.sort(key=lambda each: each[1])
         self._relay.slow({flow: ms for at, ms in slowed for flow in self._flows_at(at)})
 
     def wait_linked(self, timeout_s: float = 30.0) -> None:
@@ -518,7 +590,7 @@ class Cluster:
         Raises:
             KitError: The timeout passed.
         """
-        with Client(self.seeds, session=False, timeout=timeout_s) as db:
+        with self.client(session=False, timeout=timeout_s) as db:
             until(
                 lambda: self._is_linked(db),
                 timeout_s,
@@ -573,6 +645,19 @@ class Cluster:
                 f"unknown node {name!r}; the nodes are: {', '.join(self._nodes) or 'none yet'}"
             )
         return self._nodes[name]
+
+    def _require_links(self, verb: str) -> None:
+        if not self._has_links:
+            raise KitError(
+                f"cannot {verb} the network between nodes: this cluster was created with "
+                "links=False"
+            )
+
+    def _refuse_unknown_region(self, region: str) -> None:
+        if region not in self.regions:
+            raise KitError(
+                f"unknown region {region!r}; the regions are: {', '.join(self.regions) or 'none'}"
+            )
 
     def _flow(self, source: str, sink: str) -> Flow:
         self._node(source)

@@ -4,6 +4,7 @@
 
 Invariants:
 - Each worker has its own session, on one of a few shared clients.
+- The workers of each workload are spread over the cluster's regions.
 - Workers stop by themselves, within the timeout of their last operation.
 - If a worker crashes, the run ends with its exception.
 - The final reads cover every key in the history, use no session, and are retried while time
@@ -20,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack
 
 from kvclient._api.async_client import AsyncClient
+from kvclient._routing.regions import ANY_REGION
 from kvclient.testing.checks import final_reads
 from kvclient.testing.history import Recorder
 from kvclient.testing.workloads import WORKLOADS, Load, Pace, Tally, Worker, Workload
@@ -56,10 +58,16 @@ async def drive(seeds: str, load: Load, recorder: Recorder, tally: Tally) -> Non
     """
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(AsyncClient(seeds, timeout=load.timeout_s))
-            for _ in range(min(load.clients, load.workers))
-        ]
+
+        async def connect(region: str) -> AsyncClient:
+            client = AsyncClient(seeds, timeout=load.timeout_s, region=region)
+            return await stack.enter_async_context(client)
+
+        first = await connect(ANY_REGION)
+        others = [each.name for each in first.topology.regions if each.name != first.region]
+        count = min(load.clients, load.workers)
+        clients = [[first] + [await connect(first.region) for _ in range(count - 1)]]
+        clients += [[await connect(region) for _ in range(count)] for region in others]
         workers = list(_workers(load, clients, recorder, tally))
         stack.push_async_callback(_end, loop.create_task(_freeze_garbage()))
         await _all(_prepare(workload, worker) for workload, worker in workers)
@@ -89,13 +97,14 @@ async def _end(task: asyncio.Task[None]) -> None:
 
 
 def _workers(
-    load: Load, clients: list[AsyncClient], recorder: Recorder, tally: Tally
+    load: Load, by_region: list[list[AsyncClient]], recorder: Recorder, tally: Tally
 ) -> Iterator[tuple[Workload, Worker]]:
     """Yield each worker with its workload. Each worker has its own session."""
     pace = Pace(load.rate)
     chosen = [WORKLOADS[name] for name in load.workloads]
     for number in range(load.workers):
         place, kind = divmod(number, len(chosen))
+        clients = by_region[place % len(by_region)]
         worker = Worker(
             number,
             clients[number % len(clients)].start_session(),
@@ -141,7 +150,9 @@ async def read_all(
     end_s = loop.time() + limit_s
     reads = final_reads(recorder.history)
     waiting = deque(reads)
-    async with AsyncClient(seeds, timeout=load.timeout_s, session=False) as client:
+    async with AsyncClient(
+        seeds, timeout=load.timeout_s, session=False, region=ANY_REGION
+    ) as client:
         pace = Pace(_FINAL_RATE)
 
         async def reader() -> None:

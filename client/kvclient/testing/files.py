@@ -21,7 +21,7 @@ import re
 import secrets
 import shutil
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -108,6 +108,7 @@ def make_folder(
     *,
     newcomers: int = 0,
     is_secured: bool = False,
+    region_of: Mapping[str, str] | None = None,
 ) -> dict[str, NodeFiles]:
     """Create a cluster's directory and configuration.
 
@@ -117,6 +118,7 @@ def make_folder(
         settings: Additional text for cluster.toml, such as keyspaces and limits.
         newcomers: How many of the last nodes are spares and not yet members.
         is_secured: Whether to enable TLS. The certificates have to be created separately.
+        region_of: The region of each member, if `settings` declares regions.
 
     Returns:
         The nodes by id.
@@ -142,9 +144,9 @@ def make_folder(
     members = everyone[: len(everyone) - newcomers]
     _write_key(directory / "cluster.key", [node.id for node in members])
     certs = f'certs = "{CERTS}"\n' if is_secured else ""
-    (directory / SETTINGS).write_text(_described(members, certs, settings))
+    (directory / SETTINGS).write_text(_described(members, certs, settings, region_of or {}))
     if newcomers:
-        (directory / NEWCOMERS).write_text(_described(everyone, certs, settings))
+        (directory / NEWCOMERS).write_text(_described(everyone, certs, settings, region_of or {}))
     return nodes
 
 
@@ -157,9 +159,31 @@ def in_memory(settings: str) -> str:
     return merged if found else f"{settings}\n{table}"
 
 
-def _described(nodes: Sequence[NodeFiles], certs: str, settings: str) -> str:
+def with_regions(settings: str, regions: Iterable[str]) -> str:
+    """Return additional text for cluster.toml, with the tables for regions that it lacks.
+
+    Args:
+        settings: The text. Unless it declares the default keyspace, that keyspace becomes `local`.
+        regions: The names of the regions.
+    """
+    given = tomllib.loads(settings)
+    tables = [
+        f"[region.{json.dumps(name)}]" for name in regions if name not in given.get("region", {})
+    ]
+    if "default" not in given.get("keyspace", {}):
+        tables.append('[keyspace.default]\nconsistency = "local"\nresolve = "newest"')
+    return "\n".join([*tables, settings])
+
+
+def _described(
+    nodes: Sequence[NodeFiles], certs: str, settings: str, region_of: Mapping[str, str]
+) -> str:
     """Return the text of a cluster.toml."""
     named = [f'[[node]]\nid = "{node.id}"\naddress = "{node.address}"\n' for node in nodes]
+    if region_of:
+        # A spare node needs some declared region. The change that adds it sets the real one.
+        for at, node in enumerate(nodes):
+            named[at] += f"region = {json.dumps(region_of.get(node.id, region_of['n1']))}\n"
     return "\n".join([f'[cluster]\nname = "kit"\n{certs}', *named, settings])
 
 

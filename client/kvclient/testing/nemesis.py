@@ -17,7 +17,7 @@ Topology changes run concurrently, in `changing`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, Protocol, TypeAlias
 
@@ -42,6 +42,10 @@ class Sufferer(Protocol):
     @property
     def running(self) -> tuple[str, ...]:
         """The ids of the nodes whose processes are running."""
+
+    @property
+    def regions(self) -> Mapping[str, Sequence[str]]:
+        """The ids of each region's nodes."""
 
     def refuse_crashed(self, *names: str) -> None:
         """Raise KitError if a node has exited unexpectedly."""
@@ -199,6 +203,9 @@ class Nemesis:
             case _:
                 ids, more = self._cluster.ids, self._cluster.newcomers
                 cut = [flow for each in self._active for flow in flows_of(each, ids, more)]
+                for region in (each.region for each in self._active if each.region):
+                    inside = self._cluster.regions[region]
+                    cut += [(x, y) for x, y in flows_between(ids) if (x in inside) != (y in inside)]
                 self._cluster.cut_flows(list(dict.fromkeys(cut)))
 
     def _is_up(self, name: str) -> bool:

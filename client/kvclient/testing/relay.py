@@ -16,6 +16,9 @@ Packet loss, duplication and reordering are not simulated, because TCP hides the
 
 Commands are JSON lines on standard input, each answered by one line on standard output. This file
 is run as a script and uses only the standard library, so that it starts in about 30 ms.
+
+With the path of a Unix socket as its argument, the relay is detached instead. It then outlives its
+parent, takes one command per connection to that socket, and exits when the socket is removed.
 """
 
 from __future__ import annotations
@@ -28,9 +31,11 @@ import selectors
 import signal
 import socket
 import struct
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 CHUNK_BYTES = 256 * 1024
@@ -48,6 +53,8 @@ CONNECTIONS = 64
 _RESET = struct.pack("ii", 1, 0)
 _REMOVAL_S = 10.0
 _POLL_S = 0.01
+_CONTROL_S = 1.0
+_COMMAND_S = 10.0
 _WAITING = (errno.EAGAIN, errno.EWOULDBLOCK, errno.EINPROGRESS)
 
 FlowName: TypeAlias = tuple[str, str]
@@ -127,8 +134,10 @@ class Relay:
 
     def link(self, name: FlowName, target: tuple[str, int]) -> int:
         """Open the link `name` to the address `target`, and return the port that it listens on."""
-        link = self._links[name] = Link(name, target)
-        self._selector.register(link.listener, selectors.EVENT_READ, link)
+        if (link := self._links.get(name)) is None:
+            link = self._links[name] = Link(name, target)
+            self._selector.register(link.listener, selectors.EVENT_READ, link)
+        link.target = target
         port: int = link.listener.getsockname()[1]
         return port
 
@@ -186,6 +195,11 @@ class Relay:
         self._selector.close()
 
     @property
+    def links(self) -> list[FlowName]:
+        """The names of the open links."""
+        return list(self._links)
+
+    @property
     def held_bytes(self) -> int:
         """The total number of bytes buffered in all flows."""
         return sum(c.forth.held_bytes + c.back.held_bytes for c in self._connections())
@@ -202,7 +216,7 @@ class Relay:
             return  # the peer has already disconnected
         while len(link.connections) >= CONNECTIONS:
             self._reset(next(iter(link.connections)))
-        there = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        there = socket.socket(socket.AF_INET6 if ":" in link.target[0] else socket.AF_INET)
         for one in (here, there):
             one.setblocking(False)
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -446,6 +460,8 @@ def _execute(relay: Relay, watch: Watch, order: dict[str, Any]) -> dict[str, Any
         case "link":
             x, y = order["name"]
             return {"port": relay.link((x, y), (order["host"], order["port"]))}
+        case "list":
+            return {"links": relay.links}
         case "cut":
             relay.cut((x, y) for x, y in order["flows"])
         case "delay":
@@ -459,6 +475,39 @@ def _execute(relay: Relay, watch: Watch, order: dict[str, Any]) -> dict[str, Any
         case unknown:
             return {"error": f"unknown order {unknown!r}"}
     return {}
+
+
+def _respond(relay: Relay, watch: Watch, line: bytes) -> bytes:
+    try:
+        answer = _execute(relay, watch, json.loads(line))
+    except (OSError, KeyError, ValueError) as error:
+        answer = {"error": f"{type(error).__name__}: {error}"}
+    return json.dumps(answer).encode() + b"\n"
+
+
+def _detach(path: str) -> None:
+    """Listen on a Unix socket, and leave behind a process that executes its commands."""
+    os.umask(0o077)
+    control = socket.socket(socket.AF_UNIX)
+    control.bind(path)
+    control.listen()
+    bound = os.lstat(path)
+    if os.fork():
+        return
+    os.dup2(1, 2)  # The parent reads standard error until it is closed.
+    relay, watch = Relay(), Watch()
+    relay.listen_to(control.fileno(), "orders")
+    with suppress(FileNotFoundError):
+        while os.path.samestat(bound, os.lstat(path)):
+            check_at = time.monotonic() + _CONTROL_S
+            while time.monotonic() < check_at:
+                if relay.turn(_CONTROL_S):
+                    # A caller that has gone away must not end the relay.
+                    with suppress(OSError), control.accept()[0] as caller:
+                        caller.settimeout(_COMMAND_S)
+                        with caller.makefile("rb") as lines:
+                            caller.sendall(_respond(relay, watch, lines.readline()))
+                    break
 
 
 def main() -> None:
@@ -478,14 +527,13 @@ def main() -> None:
             break
         *lines, unread = (unread + data).split(b"\n")
         for line in lines:
-            try:
-                answer = _execute(relay, watch, json.loads(line))
-            except (OSError, KeyError, ValueError) as error:
-                answer = {"error": f"{type(error).__name__}: {error}"}
-            os.write(1, json.dumps(answer).encode() + b"\n")
+            os.write(1, _respond(relay, watch, line))
     watch.kill_all()
     watch.remove_folder()
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:]:
+        _detach(sys.argv[1])
+    else:
+        main()

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from kvclient._api.async_client import AsyncClient
+from kvclient._routing.regions import ANY_REGION
 from kvclient.testing.changing import Changer, wait_settled
 from kvclient.testing.checks import Verdict, check
 from kvclient.testing.cluster import Cluster
@@ -119,7 +120,7 @@ async def run(
     cluster.refuse_crashed()
     on_phase("converging")
     keys = dict.fromkeys((op.keyspace, load.key_prefix + op.key) for op in recorder.history.ops)
-    async with AsyncClient(cluster.seeds, session=False) as client:
+    async with AsyncClient(cluster.seeds, session=False, region=ANY_REGION) as client:
         converge_s = await _converged(client, keys, converge_timeout_s)
     on_phase("reading")
     if converge_s is not None:

@@ -8,6 +8,7 @@ A schedule is generated from a seed, or read from a file of JSON Lines or of TOM
     nodes = ["n2"]     # for a one-way cut: the sender, then the receiver
     for_s = 5          # the fault is then undone
     amount_ms = 200    # required for slow, slow-disk and skew; may be negative for skew
+    region = "us"      # for cut-region, in place of nodes
 
 Topology changes are written and undone like faults. `add` and `replace` name a spare node (see
 `newcomers_of`): with five nodes, nodes = ["n2", "n6"] replaces n2 with n6.
@@ -41,6 +42,8 @@ ON_A_LINK = ("cut",)
 CHANGES = ("add", "remove", "replace", "weigh", "keyspace")
 """The kinds of scheduled event that change the topology of the running cluster."""
 KINDS = (*ON_A_NODE, *ON_A_LINK, *PARTITIONS, *CHANGES)
+CUT_REGION = "cut-region"
+"""A further kind of fault, for a cluster with regions. The local quorums survive it."""
 NEWCOMERS = 2
 """The maximum number of spare nodes that changes add to a cluster at once."""
 _LEAST_TO_REMOVE = 4
@@ -69,11 +72,12 @@ class Fault:
 
     Attributes:
         at_s: The start, in seconds after the start of the load.
-        kind: One of `KINDS`.
+        kind: One of `KINDS`, or `CUT_REGION`.
         nodes: The affected nodes. For `cut`, the sender and the receiver. For `replace`, the old
             node and the new one. Empty for a partition and for `keyspace`.
         for_s: The duration. A killed or wiped node is then restarted, and a change is reverted.
         amount_ms: The delay for `slow` and `slow-disk`, or the offset for `skew`.
+        region: The region that `cut-region` cuts off.
     """
 
     at_s: float
@@ -81,6 +85,7 @@ class Fault:
     nodes: tuple[str, ...] = ()
     for_s: float = 5.0
     amount_ms: float = 0.0
+    region: str = ""
 
     @property
     def end_s(self) -> float:
@@ -95,7 +100,7 @@ class Fault:
     def __str__(self) -> str:
         amount = f" by {self.amount_ms:g} ms" if self.kind in HARMLESS else ""
         link = " by " if self.kind == "replace" else " to "
-        return " ".join([self.kind, link.join(self.nodes)]).strip() + amount
+        return " ".join([self.kind, self.region or link.join(self.nodes)]).strip() + amount
 
 
 def newcomers_of(ids: Sequence[str]) -> tuple[str, ...]:
@@ -103,6 +108,13 @@ def newcomers_of(ids: Sequence[str]) -> tuple[str, ...]:
     on).
     """
     return tuple(f"n{len(ids) + number}" for number in range(1, NEWCOMERS + 1))
+
+
+def kinds_for(regions: Sequence[str]) -> tuple[str, ...]:
+    """Return the kinds that can be scheduled in a cluster with these `regions`."""
+    if len(regions) <= 1:
+        return KINDS
+    return (*ON_A_NODE, *ON_A_LINK, *PARTITIONS, CUT_REGION)
 
 
 def by_chance(
@@ -114,6 +126,7 @@ def by_chance(
     every_s: float,
     for_s: float,
     is_hard: bool = False,
+    regions: Sequence[str] = (),
 ) -> list[Fault]:
     """Generate a random schedule.
 
@@ -127,6 +140,7 @@ def by_chance(
         for_s: The duration of each fault. It must be below `every_s` unless the schedule is hard.
             Some changes last longer, and overlap the next change.
         is_hard: Whether faults may overlap, even beyond what the quorums survive.
+        regions: The names of the cluster's regions.
 
     Returns:
         The faults and changes, in order of time.
@@ -134,7 +148,7 @@ def by_chance(
     Raises:
         KitError: A kind is unknown or needs more nodes, or the faults would overlap.
     """
-    _refuse_unknown(kinds, KINDS, "kind of fault")
+    _refuse_unknown(kinds, kinds_for(regions), "kind of fault")
     _refuse_too_few(kinds, ids)
     if not is_hard and for_s >= every_s:
         raise KitError(f"faults of {for_s:g} s every {every_s:g} s would overlap")
@@ -152,6 +166,8 @@ def by_chance(
         fault = _one(rng, there, kind, at_s=at_s, for_s=for_s)
         if kind == "wipe" and not is_hard:
             fault = Fault(at_s=at_s, kind=kind, nodes=(wiped,), for_s=for_s)
+        if kind == CUT_REGION:
+            fault = Fault(at_s=at_s, kind=kind, region=rng.choice(regions), for_s=for_s)
         faults.append(fault)
         pause_factor = REST_OF_A_WIPE if kind == "wipe" else 1
         at_s += rng.uniform(0, 2 * every_s / 3) if is_hard else pause_factor * every_s
@@ -218,7 +234,7 @@ def _one(rng: random.Random, ids: Sequence[str], kind: str, *, at_s: float, for_
 
 def nodes_of(kind: str) -> int:
     """Return the number of nodes that a fault of this kind names."""
-    if kind in PARTITIONS or kind == "keyspace":
+    if kind in (*PARTITIONS, "keyspace", CUT_REGION):
         return 0
     return 2 if kind in ON_A_LINK or kind == "replace" else 1
 
@@ -247,12 +263,13 @@ def excess(faults: Iterable[Fault], missing: int) -> str | None:
     return None
 
 
-def parse(text: str, ids: Sequence[str]) -> list[Fault]:
+def parse(text: str, ids: Sequence[str], regions: Sequence[str] = ()) -> list[Fault]:
     """Parse a schedule.
 
     Args:
         text: The schedule, as JSON Lines or TOML.
         ids: The ids of the cluster's nodes.
+        regions: The names of the cluster's regions.
 
     Returns:
         The faults, in order of time.
@@ -265,7 +282,7 @@ def parse(text: str, ids: Sequence[str]) -> list[Fault]:
             tables = [json.loads(line) for line in text.splitlines() if line.strip()]
         else:
             tables = tomllib.loads(text).get("fault", [])
-        faults = [_read(table, ids) for table in tables]
+        faults = [_read(table, ids, regions) for table in tables]
         _refuse_absent(faults, ids)
     except (ValueError, TypeError, AttributeError) as error:
         raise KitError(f"invalid schedule: {error}") from error
@@ -278,26 +295,31 @@ def render(faults: Iterable[Fault]) -> Iterator[str]:
     """Yield a schedule as JSON lines, which `parse` reads back."""
     for fault in faults:
         line = {"at_s": fault.at_s, "kind": fault.kind, "nodes": fault.nodes}
+        if fault.region:
+            line["region"] = fault.region
         yield json.dumps({**line, "for_s": fault.for_s, "amount_ms": fault.amount_ms})
 
 
 _NUMBERS = ("at_s", "for_s", "amount_ms")
 
 
-def _read(table: dict[str, Any], ids: Sequence[str]) -> Fault:
-    known = ("kind", "nodes", *_NUMBERS)
+def _read(table: dict[str, Any], ids: Sequence[str], regions: Sequence[str]) -> Fault:
+    extra = ("region",) if table.get("kind") == CUT_REGION else ()
+    known = ("kind", "nodes", *_NUMBERS, *extra)
     _refuse_unknown(table, known, "key")
-    if missing := [key for key in ("at_s", "kind") if key not in table]:
+    if missing := [key for key in ("at_s", "kind", *extra) if key not in table]:
         raise KitError(f"a fault is missing the key {missing[0]}: {table}")
     kind, nodes = str(table["kind"]), tuple(table.get("nodes", ()))
-    _refuse_unknown([kind], KINDS, "kind of fault")
+    _refuse_unknown([kind], kinds_for(regions), "kind of fault")
+    _refuse_unknown((table[key] for key in extra), regions, "region")
     newcomers = newcomers_of(ids)
     _refuse_unknown(nodes, (*ids, *newcomers), "node")
     _refuse_too_few([kind], ids)
     count = nodes_of(kind)
     if len(set(nodes)) != count or len(nodes) != count:
         raise KitError(f"{kind} takes {count} distinct nodes, got {len(nodes)}: {table}")
-    fault = Fault(kind=kind, nodes=nodes, **{k: float(table[k]) for k in _NUMBERS if k in table})
+    numbers = {key: float(table[key]) for key in _NUMBERS if key in table}
+    fault = Fault(kind=kind, nodes=nodes, region=table.get("region", ""), **numbers)
     joins = nodes[-1:] if kind in {"add", "replace"} else ()
     if kind in CHANGES and {*nodes} & {*newcomers} != {*joins}:
         raise KitError(

@@ -9,7 +9,7 @@ The shapes `halves`, `bridge` and `ring` are named as in Jepsen.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 Flow: TypeAlias = tuple[str, str]
@@ -17,6 +17,7 @@ Flow: TypeAlias = tuple[str, str]
 Groups: TypeAlias = Sequence[Sequence[str]]
 
 SHAPES = ("halves", "bridge", "ring", "isolated")
+ALL_REGIONS = ""
 
 
 def groups_of(shape: str, ids: Sequence[str]) -> Groups:
@@ -69,3 +70,29 @@ def flows_cut(ids: Sequence[str], groups: Groups) -> list[Flow]:
         raise ValueError(f"unknown node {unknown[0]!r}; the nodes are: {', '.join(ids)}")
     together = [set(group) for group in groups]
     return [(x, y) for x, y in flows_between(ids) if not any(x in g and y in g for g in together)]
+
+
+def flows_across(region_of: Mapping[str, str], region: str = ALL_REGIONS) -> list[Flow]:
+    """Return the (sender, receiver) pairs that lead from one region into another.
+
+    Args:
+        region_of: The region of each node.
+        region: If given, only the pairs that enter or leave this region are returned.
+    """
+    return [
+        (x, y)
+        for x, y in flows_between(region_of)
+        if region_of[x] != region_of[y] and region in (ALL_REGIONS, region_of[x], region_of[y])
+    ]
+
+
+def region_delays(
+    region_of: Mapping[str, str], delays_ms: Mapping[str, float]
+) -> dict[Flow, float]:
+    """Return the delay of each (sender, receiver) pair between regions.
+
+    Args:
+        region_of: The region of each node.
+        delays_ms: The delay of each region's links. A later entry overrides an earlier one.
+    """
+    return {flow: ms for name, ms in delays_ms.items() for flow in flows_across(region_of, name)}

@@ -13,9 +13,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvnode.cli import admin_rpc, interrupts
-from kvnode.cli.cluster.config_file import JOINING_SUFFIX, render_with_limits
+from kvnode.cli.cluster.config_file import render_with_limits
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import (
+    JOINING_SUFFIX,
     ClusterError,
     LocalNode,
     check_ports,

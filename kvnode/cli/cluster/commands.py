@@ -9,8 +9,10 @@ from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     address,
+    delay_ms,
     integer,
     peer,
+    regions,
     seeds,
     signal_number,
 )
@@ -25,6 +27,13 @@ def _up(parser: Parser) -> None:
         "--nodes", type=integer("a whole number of nodes", 1, flags.NODES_MAX), metavar="N",
         help="create a cluster with this many nodes (default: use ./cluster.toml, or 5 nodes)",
     )  # fmt: skip
+    parser.add_argument(
+        "--regions", type=regions(flags.NODES_MAX), metavar="NAME=N,…",
+        help="create a cluster with N nodes in each region, whose links can be cut and delayed",
+    )  # fmt: skip
+    parser.add_argument(
+        "--delay-ms", type=delay_ms, metavar="MS", help="the delay between regions, each way"
+    )
     parser.add_argument("--config", type=Path, metavar="F", help="create a cluster from this file")
     parser.add_argument(
         "--base-port", type=integer("a port", 1, 64_000), metavar="P",
@@ -101,6 +110,16 @@ def _kill(parser: Parser) -> None:
     )  # fmt: skip
 
 
+def _region(parser: Parser) -> None:
+    flags.local(parser)
+    parser.add_argument("name", metavar="NAME", help="a region")
+
+
+def _region_delay(parser: Parser) -> None:
+    _region(parser)
+    parser.add_argument("ms", type=delay_ms, metavar="MS", help="the milliseconds each way")
+
+
 def _config(parser: Parser) -> None:
     parser.add_argument(
         "--defaults",
@@ -134,6 +153,15 @@ COMMANDS = {
     "down": Command("Stop all nodes of a cluster on this machine.", "cluster.up:down", flags.local),
     "start": Command("Start a stopped node.", "cluster.up:start", flags.local_node),
     "kill": Command("Send a signal to one node.", "cluster.up:kill", _kill),
+    "region cut": Command(
+        "Cut off a region of a cluster on this machine.", "cluster.region_faults:cut", _region
+    ),
+    "region heal": Command(
+        "Reconnect the regions that were cut off.", "cluster.region_faults:heal", flags.local
+    ),
+    "region delay": Command(
+        "Delay a region of a cluster on this machine.", "cluster.region_faults:delay", _region_delay
+    ),
     "serve": Command("Run one node in the foreground.", "cluster.serve:serve", _serve),
     "status": Command(
         "Show each node's state, records and disk usage.", "cluster.status:status", _status

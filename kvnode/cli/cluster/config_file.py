@@ -15,6 +15,7 @@ from dataclasses import replace
 from kvnode.cli import admin_rpc
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster.local import CONFIG_FILE, LocalCluster
+from kvnode.cli.cluster.node_files import JOINING_SUFFIX
 from kvnode.cli.errors import CommandError, describe_error
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
@@ -22,8 +23,6 @@ from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
 
-JOINING_SUFFIX = ".waits"
-"""The suffix of a marker file for a local node that has been created but has not joined yet."""
 _LIMITS = re.compile(r"^\s*\[\s*limits\s*\]", re.MULTILINE)
 
 

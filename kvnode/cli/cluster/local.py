@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import kvnode
 import kvproto
@@ -36,6 +37,7 @@ from kvnode.cli import interrupts
 from kvnode.cli.arguments import command_line
 from kvnode.cli.cluster import process
 from kvnode.cli.cluster.node_files import (
+    LINKS_FILE,
     ClusterError,
     LocalNode,
     check_ports,
@@ -48,6 +50,9 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import make_folder, write_file
 from kvproto.tls import AUTHORITY, TLS
+
+if TYPE_CHECKING:
+    from kvnode.cli.cluster.region_links import RegionLinks
 
 CONFIG_FILE = "cluster.toml"
 SERVE = (sys.executable, "-m", "kvnode.cli.main", "serve")
@@ -222,6 +227,24 @@ class LocalCluster:
             _locked(held.fileno(), self.directory, LOCK_TIMEOUT_S + self.stop_timeout_s)
             yield
 
+    def links(self) -> RegionLinks:
+        """Return the simulated links between the regions. The caller must hold the lock."""
+        from kvnode.cli.cluster.region_links import RegionLinks  # noqa: PLC0415 (slow import)
+
+        return RegionLinks(self.directory, self._members.nodes, self.running())
+
+    def stop_idle_relay(self) -> None:
+        """Stop the relay between the regions, if there is one and no node is running."""
+        if self.has_relay and not self.living():
+            from kvclient.testing.links import DetachedLinks  # noqa: PLC0415 (slow import)
+
+            DetachedLinks(self.directory).close()
+
+    @property
+    def has_relay(self) -> bool:
+        """Whether the nodes reach other regions through a relay."""
+        return (self.directory / LINKS_FILE).exists()
+
     def start(self, ids: Iterable[str]) -> tuple[str, ...]:
         """Start the given nodes that are not running, and return their ids without waiting.
 
@@ -235,10 +258,11 @@ class LocalCluster:
             missing = [self.nodes[name] for name in ids if name not in running]
             for node in missing:
                 check_ports(node)
+            peers = self.links().connect([node.id for node in missing]) if self.has_relay else {}
             for node in missing:
                 # Do not stop between starting a node and writing its pid file.
                 with interrupts.deferred():
-                    self._spawn(node)
+                    self._spawn(node, peers.get(node.id, ()))
         return tuple(node.id for node in missing)
 
     def wait_ready(
@@ -309,6 +333,7 @@ class LocalCluster:
         self._left(late, KILL_TIMEOUT_S)
         for file in files:
             file.unlink(missing_ok=True)
+        self.stop_idle_relay()
         return len(late)
 
     def _left(self, living: Sequence[Process], timeout_s: float) -> list[Process]:
@@ -346,10 +371,10 @@ class LocalCluster:
             if not isinstance(status, str) and status.node == name and status.state == "refusing"
         }
 
-    def _spawn(self, node: LocalNode) -> None:
+    def _spawn(self, node: LocalNode, options: Sequence[str]) -> None:
         _make_folder(node.folder)
         try:
-            child = self._run(node)
+            child = self._run(node, options)
             try:
                 started = process.observed(child.pid)
                 # None means that the node exited immediately, which `wait_ready` reports.
@@ -361,14 +386,14 @@ class LocalCluster:
         except OSError as error:
             raise ClusterError(f"{node.id} cannot be started: {error}") from error
 
-    def _run(self, node: LocalNode) -> subprocess.Popen[bytes]:
+    def _run(self, node: LocalNode, options: Sequence[str]) -> subprocess.Popen[bytes]:
         configuration = self.directory / CONFIG_FILE
         arguments = ["--node", node.id, "--config", str(configuration), "--data", str(node.folder)]
         with suppress(FileNotFoundError):
             node.stderr_file.replace(f"{node.stderr_file}.1")
         with node.stderr_file.open("wb") as stderr:
             child = subprocess.Popen(
-                [*self._program, *arguments],
+                [*self._program, *arguments, *options],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,  # The node also writes its log to node.log.
                 stderr=stderr,

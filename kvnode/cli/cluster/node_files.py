@@ -19,6 +19,10 @@ from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, http_address
 from kvnode.runtime.sockets import listen
 from kvproto.tls import TLS
 
+JOINING_SUFFIX = ".waits"
+"""The suffix of a marker file for a local node that has been created but has not joined yet."""
+LINKS_FILE = "links.json"
+"""The file of a cluster whose regions are connected through a relay."""
 _READY_ANSWER_S = 0.5
 _TAIL_BYTES = 8192
 _LEAVING_S = 2.0

@@ -16,7 +16,8 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -40,6 +41,9 @@ def up(arguments: Arguments) -> int:
     interrupts.run_in_foreground()
     with interrupts.deferred():
         cluster = _open_or_create(arguments)
+        if arguments.delay_ms is not None:
+            with cluster.lock():
+                cluster.links().delay(arguments.delay_ms)
         interrupts.set_outcome(functools.partial(_running_nodes, cluster))
     missing = set(cluster.nodes) - set(cluster.running())
     try:
@@ -61,6 +65,11 @@ def up(arguments: Arguments) -> int:
         if not (arguments.detach and isinstance(error, OSError)):
             _stop(cluster, missing)
         raise
+    finally:
+        # The lock keeps a concurrent `up` from losing its relay. The directory may be gone.
+        if cluster.has_relay:
+            with suppress(FileNotFoundError), cluster.lock():
+                cluster.stop_idle_relay()
 
 
 def _running_nodes(cluster: LocalCluster) -> str:
@@ -141,10 +150,14 @@ def _known(cluster: LocalCluster, name: str) -> str:
 def _open_or_create(arguments: Arguments) -> LocalCluster:
     if arguments.nodes is not None and arguments.config is not None:
         raise UsageError("--nodes and --config cannot be combined")
+    if arguments.regions and (arguments.nodes or arguments.config):
+        raise UsageError("--regions cannot be combined with --nodes or --config")
     if not (arguments.data / CONFIG_FILE).is_file():
         return _create_cluster(arguments)
     cluster = LocalCluster.open(arguments.data)
     _refuse_contradictions(cluster, arguments)
+    if arguments.delay_ms is not None:
+        _require_regions(cluster.settings)
     return cluster
 
 
@@ -152,7 +165,9 @@ def _create_cluster(arguments: Arguments) -> LocalCluster:
     """Create a cluster from the options, from ./cluster.toml, or with the default settings."""
     here, port, text = Path(CONFIG_FILE), arguments.base_port, None
     file = arguments.config or (here if arguments.nodes is None and here.is_file() else None)
-    if file is None:
+    if arguments.regions:
+        settings = _in_regions(arguments.regions, port or config.DEFAULT_PORT)
+    elif file is None:
         count = arguments.nodes or config.DEFAULT_NODES
         settings = config.default_config(count, port or config.DEFAULT_PORT)
     else:
@@ -160,6 +175,8 @@ def _create_cluster(arguments: Arguments) -> LocalCluster:
         text = file.read_text() if port is None else None
         for warning in settings.warnings:
             print(f"kvnode: {file}: {warning}", file=sys.stderr)
+    if arguments.delay_ms is not None:
+        _require_regions(settings)
     if arguments.memory and not settings.limits.memory_store_bytes:
         settings, text = _in_memory(settings), None
     try:
@@ -170,7 +187,27 @@ def _create_cluster(arguments: Arguments) -> LocalCluster:
         raise CommandError(f"{error}; choose other ports with --base-port PORT") from error
     if file is not None and settings.certs is not None:
         _link_certificates(file.parent, settings.certs, arguments.data)
-    return LocalCluster.create(arguments.data, settings, text=text)
+    cluster = LocalCluster.create(arguments.data, settings, text=text)
+    if arguments.regions:
+        with cluster.lock():
+            cluster.links().delay(0)
+    return cluster
+
+
+def _in_regions(regions: Mapping[str, int], base_port: int) -> ClusterConfig:
+    """Return a cluster with this many nodes in each region, and a `local` default keyspace."""
+    from kvclient.testing.files import with_regions  # noqa: PLC0415 (slow import)
+
+    places = [name for name, count in regions.items() for _ in range(count)]
+    plain = config.default_config(len(places), base_port)
+    nodes = tuple(replace(node, region=at) for node, at in zip(plain.nodes, places, strict=True))
+    text = config.render(replace(plain, nodes=nodes, keyspaces=()))
+    return config.parse(with_regions(text, regions), "--regions")
+
+
+def _require_regions(settings: ClusterConfig) -> None:
+    if len(settings.regions) <= 1:
+        raise UsageError("--delay-ms needs a cluster with several regions: see --regions")
 
 
 def _link_certificates(home: Path, certs: str, data: Path) -> None:
@@ -218,6 +255,14 @@ def _refuse_contradictions(cluster: LocalCluster, arguments: Arguments) -> None:
             f"{where} holds a cluster of {terminal.count(have, 'node')}, not "
             f"{arguments.nodes}: omit --nodes, or choose another directory with --data"
         )
+    if arguments.regions:
+        regions = Counter(node.region for node in cluster.settings.nodes)
+        if regions != arguments.regions:
+            listed = ",".join(f"{name}={count}" for name, count in regions.items())
+            raise CommandError(
+                f"{where} holds a cluster with the regions {listed}: omit --regions, or choose "
+                "another directory with --data"
+            )
     first = next(iter(cluster.nodes.values())).port
     if arguments.base_port not in {None, first}:
         raise CommandError(
@@ -341,8 +386,22 @@ def _show_nodes(cluster: LocalCluster, pids: dict[str, int | None]) -> None:
     print()
     columns = ("node", "address", "metrics", "pid", "data and log")
     terminal.table(columns, rows, right="pid", spare="metrics,pid")
+    if len(cluster.settings.regions) > 1:
+        _show_regions(cluster.settings)
     if cluster.settings.limits.memory_store_bytes:
         print("\nThe data is only in memory, and is lost when the cluster stops.")
+
+
+def _show_regions(settings: ClusterConfig) -> None:
+    print()
+    for region in settings.regions:
+        nodes = ", ".join(node.id for node in settings.nodes if node.region == region.name)
+        print(f"Region {region.name} has {terminal.count(region.replicas, 'replica')} on {nodes}.")
+    usual = settings.keyspaces[0]
+    print(
+        f'Keyspace {usual.name} has consistency = "{usual.consistency.value}" and '
+        f'resolve = "{usual.resolve.value}".'
+    )
 
 
 def _from_here(path: Path) -> str:
@@ -370,12 +429,16 @@ def _what_next(cluster: LocalCluster, arguments: Arguments, failed: Sequence[str
 def _first_steps(cluster: LocalCluster, arguments: Arguments) -> list[tuple[str, str]]:
     first, last = next(iter(cluster.nodes.values())), next(reversed(cluster.nodes))
     death = (_runnable_command(f"kill {last}", arguments), "then read it again")
+    faults = [death] if _tolerates_one_failure(cluster) else []
+    if len(regions := cluster.settings.regions) > 1:
+        cut = _runnable_command(f"region cut {regions[-1].name}", arguments)
+        faults = [(cut, "cut a region off")] if cluster.has_relay else []
     tls = "" if cluster.certs is None else f', tls="{_from_here(cluster.certs)}"'
     scheme = "redis" if cluster.certs is None else "rediss"
     return [
         (_runnable_command("put hello world", arguments), "store a value"),
         (_runnable_command("get hello", arguments), "read it back"),
-        *([death] if _tolerates_one_failure(cluster) else []),
+        *faults,
         (_runnable_command("status", arguments), "show the nodes"),
         (first.metrics.removesuffix("metrics"), "open the web UI"),
         (f'kvclient.Client("{cluster.addresses[0]}"{tls})', "connect from Python"),
@@ -394,7 +457,7 @@ def _runnable_command(words: str, arguments: Arguments) -> str:
     line = command_line(words, arguments.data)
     called = Path(sys.argv[0])
     found = shutil.which("kvnode")
-    if called.name != "kvnode" or (found is not None and Path(found).samefile(called)):
+    if called.name != "kvnode" or (found and Path(found).resolve() == called.resolve()):
         return line
     return shlex.quote(os.path.relpath(called)) + line.removeprefix("kvnode")
 

@@ -32,11 +32,12 @@ from kvclient.testing.history import Recorder
 from kvclient.testing.run import Outcome, judged, run
 from kvclient.testing.schedule import (
     CHANGES,
-    KINDS,
+    CUT_REGION,
     NEWCOMERS,
     Fault,
     by_chance,
     excess,
+    kinds_for,
     parse,
 )
 from kvclient.testing.workloads import KEYSPACES, WORKLOADS, Load, Tally
@@ -103,7 +104,10 @@ def planned(arguments: Arguments) -> Plan:
         KitError: The schedule is invalid.
         OSError: The schedule cannot be read.
     """
-    ids = tuple(f"n{number}" for number in range(1, arguments.nodes + 1))
+    if not arguments.regions and (arguments.delay_ms or CUT_REGION in (arguments.faults or ())):
+        raise UsageError(f"--delay-ms and the fault {CUT_REGION} need --regions")
+    count = sum(arguments.regions.values()) or arguments.nodes
+    ids = tuple(f"n{number}" for number in range(1, count + 1))
     _refuse_unknown(arguments.workload, tuple(WORKLOADS), "workload")
     seed = secrets.randbits(32) if arguments.seed is None else arguments.seed
     load = Load(
@@ -123,11 +127,11 @@ def _schedule(arguments: Arguments, ids: tuple[str, ...], seed: int) -> list[Fau
     if arguments.schedule is not None:
         if arguments.faults is not None:
             raise UsageError("--schedule and --faults cannot be combined")
-        faults = parse(arguments.schedule.read_text(), ids)
+        faults = parse(arguments.schedule.read_text(), ids, tuple(arguments.regions))
         _refuse_late(faults, arguments.seconds)
     else:
         faults = _random_faults(arguments, ids, seed)
-    replicas = min(_N, len(ids))
+    replicas = min(_N, len(ids), *arguments.regions.values())
     too_much = excess(faults, missing=replicas - (replicas // 2 + 1))
     if too_much is not None and not arguments.hard:
         raise UsageError(too_much)
@@ -145,8 +149,12 @@ def _refuse_late(faults: Sequence[Fault], seconds: float) -> None:
 
 
 def _random_faults(arguments: Arguments, ids: Sequence[str], seed: int) -> list[Fault]:
-    kinds = DEFAULT_FAULTS if arguments.faults is None else arguments.faults
-    _refuse_unknown(kinds, KINDS, "fault")
+    regions = tuple(arguments.regions)
+    usual = (*DEFAULT_FAULTS, CUT_REGION) if regions else DEFAULT_FAULTS
+    kinds = usual if arguments.faults is None else arguments.faults
+    if regions and (changes := [kind for kind in kinds if kind in CHANGES]):
+        raise UsageError(f"the cluster change {changes[0]} cannot be combined with --regions")
+    _refuse_unknown(kinds, kinds_for(regions), "fault")
     try:
         faults = by_chance(
             seed,
@@ -156,6 +164,7 @@ def _random_faults(arguments: Arguments, ids: Sequence[str], seed: int) -> list[
             every_s=arguments.every,
             for_s=arguments.lasting,
             is_hard=arguments.hard,
+            regions=regions,
         )
     except (KitError, ValueError) as error:
         raise UsageError(str(error)) from error
@@ -195,6 +204,8 @@ def _run(
             settings=KEYSPACES,
             newcomers=more,
             is_secured=arguments.secured,
+            regions=arguments.regions,
+            delay_ms=arguments.delay_ms,
         ) as cluster,
         nullcontext(named) if named else _lines(cluster.directory / HISTORY) as lines,
     ):

@@ -12,8 +12,10 @@ from pathlib import Path
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
+    delay_ms,
     integer,
     number_above_0,
+    regions,
     seconds,
     words,
 )
@@ -96,9 +98,19 @@ def size_bytes(text: str) -> int:
 
 
 def _chaos(parser: Parser) -> None:
-    parser.add_argument(
+    size = parser.add_mutually_exclusive_group()
+    size.add_argument(
         "--nodes", type=integer("a whole number of nodes", 1, 50), default=5, metavar="N",
         help="the size of the cluster that is created for this run (default: %(default)s)",
+    )  # fmt: skip
+    size.add_argument(
+        "--regions", type=regions(50), default={}, metavar="NAME=N,…",
+        help="create N nodes in each region, run clients in all of them, and add the fault "
+            "cut-region; cluster changes are then not available",
+    )  # fmt: skip
+    parser.add_argument(
+        "--delay-ms", type=delay_ms, default=0, metavar="MS",
+        help="the delay between regions, each way",
     )  # fmt: skip
     parser.add_argument(
         "--data",
