@@ -35,6 +35,8 @@ class ChangesRequest(NamedTuple):
     """The most changes to return."""
     wait_us: int = 0
     """How long the call may wait for a change if there is none."""
+    region: str = ""
+    """The consumer's region, unless the cursor has one."""
 
 
 class ChangeKind(IntEnum):

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from kvnode.core.codes import Status
 from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvproto.typed_keys import KeyType
 
@@ -138,6 +139,8 @@ class ClientList(NamedTuple):
     """Whether to omit the causal context from each returned item."""
     lists_candidates: bool = False
     """Whether a scan for keys returns each key that may have a value, even an expired one."""
+    scope: Scope | None = None
+    """The level and region, which replace `r`. Without them, any r replicas count."""
 
 
 class ListedKey(NamedTuple):

@@ -2,7 +2,7 @@
 
 A quorum is the largest of r, w and a majority of the preference list. It therefore intersects every
 other Paxos quorum, and the replicas from which a replica catches up after it has lost data.
-Fallback nodes never count.
+Fallback nodes never count. The quorum spans all regions, whatever the keyspace's level.
 
 PREPARE needs a quorum of the preference list that reads use. While the partition moves, or the
 keyspace's n, r or w changes, ACCEPT needs a quorum of both the old and the new list.
@@ -11,9 +11,11 @@ keyspace's n, r or w changes, ACCEPT needs a quorum of both the old and the new 
 from __future__ import annotations
 
 from kvnode.core.keys import Partition
-from kvnode.core.ring.quorums import Quorum
-from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology
-from kvnode.core.ring.types import VACANT, PreferenceList
+from kvnode.core.ring.quorums import Quorum, Scope, quorums
+from kvnode.core.ring.topology import Consistency, Keyspace, ReplicationSettings, Topology
+from kvnode.core.ring.types import PreferenceList
+
+_GLOBAL = Scope("", Consistency.GLOBAL)
 
 
 def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> tuple[Quorum, ...]:
@@ -21,11 +23,12 @@ def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> 
     transfer = topology.transfer(partition)
     lists = [topology.owner_numbers[partition], *([transfer.owners] if transfer else ())]
     settings = [keyspace.numbers, *([keyspace.other] if keyspace.other else ())]
-    return tuple(_quorum(nodes, numbers) for nodes in lists for numbers in settings)
+    return tuple(_quorum(topology, nodes, numbers) for nodes in lists for numbers in settings)
 
 
-def _quorum(preference: PreferenceList, numbers: ReplicationSettings) -> Quorum:
+def _quorum(topology: Topology, preference: PreferenceList, numbers: ReplicationSettings) -> Quorum:
     positions = preference[: numbers.n]
-    nodes = tuple(node for node in positions if node != VACANT)
+    size = max(numbers.r, numbers.w, len(positions) // 2 + 1)
+    ((nodes, needed),) = quorums(topology, positions, _GLOBAL, size)
     # If the list has too few replicas, all of them together still intersect any other quorum.
-    return Quorum(nodes, min(len(nodes), max(numbers.r, numbers.w, len(positions) // 2 + 1)))
+    return Quorum(nodes, min(len(nodes), needed))

@@ -1,6 +1,7 @@
 """Passes each eviction to the key's *leader*, its first healthy replica.
 
 Several replicas often choose the same key. The leader deletes it, and counts it, only once.
+A `local` keyspace has a leader in each region.
 """
 
 from __future__ import annotations
@@ -9,6 +10,9 @@ from kvnode.core.background_messages import Victim
 from kvnode.core.keys import StorageKey
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.quorums import read_quorums
+from kvnode.core.ring.scopes import node_scope
+from kvnode.core.ring.topology import Keyspace
 
 
 class Leaders:
@@ -20,10 +24,12 @@ class Leaders:
         self._replica, self._coordinator = replica, coordinator
         self.unsent: dict[int, list[Victim]] = {}
 
-    def of(self, key: StorageKey, n: int) -> int:
-        """Return a key's leader, or this node if none of its `n` replicas is healthy."""
+    def of(self, key: StorageKey, keyspace: Keyspace) -> int:
+        """Return a key's leader, or this node if none of its replicas is healthy."""
         replica = self._replica
-        nodes = replica.topology.current_replicas(replica.trees.partition_of(key), n)
+        topology, partition = replica.topology, replica.trees.partition_of(key)
+        scope = node_scope(topology, replica.number)
+        nodes = read_quorums(topology, partition, keyspace, scope)[0].nodes
         return next(filter(self._coordinator.is_healthy, nodes), replica.number)
 
     def request(self, leader: int, victim: Victim) -> None:

@@ -113,7 +113,7 @@ class Remover:
             return
         requested, read_ms = None, self._recency.read_ms(key)
         for delay_us in _POLLS_US:
-            if (leader := self._leaders.of(key, self._keyspace.n)) == self._replica.number:
+            if (leader := self._leaders.of(key, self._keyspace)) == self._replica.number:
                 break
             if leader != requested:
                 self._leaders.request(requested := leader, Victim(key, written_ms(record), size))
@@ -266,7 +266,7 @@ class Remover:
         key, last_key = self._key(card.key), self._key(card.last_part(name))
         owner, last = yield [QuorumRead(key), QuorumRead(last_key)]
         if name in self._cards_in(key, owner):
-            leader = self._leaders.of(key, self._keyspace.n)
+            leader = self._leaders.of(key, self._keyspace)
             self._leaders.request(leader, Victim(key, written_ms(owner), 0))
             if not (yield from self._changes(part, record, *_POLLS_US)):
                 (current,) = yield [QuorumRead(key)]

@@ -26,9 +26,11 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.usage import OWN_SESSIONS
 from kvnode.core.replica.replica import Replica, UnreadableRecord
+from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record
 from kvnode.core.versions.resolve import EVICTION_MARK
+from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.operation import Operation
 
 EVICTION_SESSION = SessionId(OWN_SESSIONS + 1)
@@ -175,6 +177,8 @@ class Runner:
 
     def _request(self, task: _Task, writes: list[ClientWrite], tick: Tick) -> None:
         keyspace, deadline = task.keyspace, Instant(tick.now + _TIMEOUT_US)
+        topology = self._replica.topology
+        scope = node_scope(topology, self._replica.number) if topology.is_multi_region else None
         task.results, task.outstanding = [None] * len(task.requests), len(task.requests)
         for index, request in enumerate(task.requests):
             number = self._new_id()
@@ -187,10 +191,15 @@ class Runner:
                     client = EVICTION_MARK + self._replica.actor.to_bytes(8)[len(EVICTION_MARK) :]
                     write_id = client + number.to_bytes(8)
                     header = (number, key, keyspace, keyspace.w, deadline, seen)
-                    writes.append(ClientWrite(*header, write_id, timestamp, operation))
+                    within = None if type(operation) is Conditional else scope
+                    writes.append(
+                        ClientWrite(*header, write_id, timestamp, operation, scope=within)
+                    )
                 case QuorumRead(key):
                     r = max(keyspace.r, keyspace.n - keyspace.w + 1)
-                    get = ClientGet(number, key, keyspace, r, deadline, NOTHING_SEEN, b"", False)
+                    get = ClientGet(
+                        number, key, keyspace, r, deadline, NOTHING_SEEN, b"", False, scope=scope
+                    )
                     self._coordinator.read_record(get, partial(self._on_record, number))
                 case Pause(delay_us):
                     del self.awaited[number]

@@ -29,6 +29,8 @@ from kvnode.core.keys import head_of
 from kvnode.core.messages import ErrorCode, Failure, Instant, NodeNumber, Outbox, Outcome, Status
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.request_ids import CLIENT_SCAN_TAG
+from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.scopes import reads_within
 from kvnode.core.scan_messages import ClientLists, ListResult
 
 REFRESH_US = 2_000_000
@@ -94,6 +96,9 @@ class FeedCall:
         self._phase, self._phase_ends_at = CallPhase.IDLE, int(now)
         self._topology = local.replica.topology
         """The topology with which the current round began."""
+        self._scope: Scope | None = None
+        self._region = ""
+        """The only region whose journals the current round reads, or "" for all regions."""
         self._awaited: list[NodeNumber] = []
         self._responses: dict[NodeNumber, JournalResponse] = {}
         self._scanned: ListResult | Failure | None = None
@@ -160,22 +165,28 @@ class FeedCall:
             self._retry(self._unavailable("this node is still applying a change of topology"), at)
             return
         self.request = self.request._replace(keyspace=keyspace)
+        region = cursor.region if cursor and cursor.region else self.request.region
+        self._scope = Scope(region) if region and topology.is_multi_region else None
+        self._region = region if reads_within(topology, keyspace, region) else ""
         if self._local.coordinator.clock_is_off:
             self.result = self._unavailable(CLOCK_IS_OFF)
         elif cursor is not None and cursor.snapshot:
             self._start_scan(cursor, at)
         else:
-            self._cursor = cursor and gaps.with_members(cursor, topology)
+            self._cursor = cursor and gaps.bound_to(
+                gaps.with_members(cursor, topology), topology, self._region
+            )
             self._request_journals(at)
 
     def _request_journals(self, at: Moment) -> None:
-        local, request, members = self._local, self.request, self._topology.members
+        local, request = self._local, self.request
+        members = gaps.members_in(self._topology, self._region)
         places = self._cursor.places if self._cursor else {}
-        share = max(_ENTRIES_MIN, request.limit * request.keyspace.n // len(members))
+        share = max(_ENTRIES_MIN, request.limit * request.keyspace.n // len(self._topology.members))
         wake_ms = 2 * REFRESH_US // 1_000 if places and at.now < self._waits_until else 0
         self.round_id = local.replica.request_ids.next(CLIENT_SCAN_TAG)
         self._responses = {}
-        self._awaited = [m.number for m in members if local.coordinator.is_healthy(m.number)]
+        self._awaited = [*filter(local.coordinator.is_healthy, members)]
         for member in self._awaited:
             place, limit = places.get(member, Place(0, 0)), share if member in places else 0
             at.out.send(member, JournalRequest(self.round_id, self.filter, *place, limit, wake_ms))
@@ -186,7 +197,7 @@ class FeedCall:
             self._create_cursor(at)
             return
         cursor = gaps.with_losses(self._cursor, self._responses)
-        if gaps.may_miss_writes(cursor, self.request.keyspace):
+        if gaps.may_miss_writes(cursor, self._topology, self.request.keyspace):
             self._expire(gaps.describe(cursor, self._topology))
             return
         cursor = cursor._replace(time_ms=expiry_time(cursor, self._responses, at.wall_ms))
@@ -195,8 +206,8 @@ class FeedCall:
     def _create_cursor(self, at: Moment) -> None:
         """Note the journals' ends. A snapshot lists nothing before that."""
         keyspace = self.request.keyspace
-        cursor = gaps.new_cursor(self._topology, keyspace, self._responses)
-        if gaps.may_miss_writes(cursor, keyspace) or not self._responses:
+        cursor = gaps.new_cursor(self._topology, keyspace, self._responses, self._region)
+        if gaps.may_miss_writes(cursor, self._topology, keyspace) or not self._responses:
             self._retry(self._too_few_journals(cursor), at)
             return
         if self.request.snapshot:
@@ -207,7 +218,7 @@ class FeedCall:
 
     def _start_scan(self, cursor: Cursor, at: Moment) -> None:
         scan = scan_request(
-            self.request, cursor.snapshot, self._topology,
+            self.request, cursor.snapshot, self._topology, self._scope,
             number=self._local.expect(self._on_scanned), deadline_us=self._halfway(at),
         )  # fmt: skip
         self._enter(CallPhase.SCAN, self._ends_at)
@@ -232,7 +243,7 @@ class FeedCall:
     def _start_reads(self, page: JournalPage | SnapshotPage, at: Moment) -> None:
         self._page = page
         self._reads = KeyReads(
-            self._local, self.request.keyspace, page.cursor, page.sources,
+            self._local, self.request.keyspace, page.cursor, page.sources, self._scope,
             on_batch=lambda: self._schedule(self),
         )  # fmt: skip
         self._enter(CallPhase.READS, self._ends_at)
@@ -247,9 +258,11 @@ class FeedCall:
         changes, cursor = self._page.finish(self._reads.states)
         failure, is_at_end = self._reads.failure, False
         if not self._in_snapshot:
-            missing = gaps.missing_members(self._topology, self._responses)
+            missing = gaps.missing_members(self._topology, self._responses, self._region)
             is_at_end = all(cursor.places[m].position >= r.end for m, r in self._responses.items())
-            if is_at_end and gaps.may_miss_writes(cursor, self.request.keyspace, missing):
+            if is_at_end and gaps.may_miss_writes(
+                cursor, self._topology, self.request.keyspace, missing
+            ):
                 failure = self._too_few_journals(cursor)
             if gaps.may_close_gaps(missing, is_at_end=is_at_end):
                 cursor = cursor._replace(gaps={}, complete_epoch=cursor.epoch)
@@ -324,7 +337,7 @@ class FeedCall:
                 return False  # This node may not have learned of the feed yet.
             if keyspace is None:
                 self._expire(f"keyspace {name} was dropped")
-            elif why := gaps.why_discontinued(cursor, keyspace):
+            elif why := gaps.why_discontinued(cursor, topology, keyspace):
                 self._expire(why)
         elif keyspace is None:
             text = f"keyspace {name} was dropped"
@@ -340,13 +353,13 @@ class FeedCall:
         self.result = failed(self.request, ErrorCode.CURSOR_EXPIRED, text)
 
     def _too_few_journals(self, cursor: Cursor) -> Failure:
-        missing = gaps.missing_members(self._topology, self._responses)
+        missing = gaps.missing_members(self._topology, self._responses, self._region)
         # Shortly before the deadline, even healthy members have too little time to respond. They
         # are named only if the others do not explain the failure.
         late = {*filter(self._local.coordinator.is_healthy, self._awaited)}
         down = [member for member in missing if member not in late]
         known = cursor._replace(gaps={}) if self._cursor is None else cursor
-        if gaps.may_miss_writes(known, self.request.keyspace, down):
+        if gaps.may_miss_writes(known, self._topology, self.request.keyspace, down):
             missing = down
         causes = gaps.describe(known, self._topology, missing)
         return self._unavailable(f"the feed cannot read enough journals: {causes}")

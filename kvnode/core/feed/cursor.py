@@ -5,6 +5,8 @@
     places: (u32 member, u64 journal id, u64 position) | gaps: (u32 member, u8 cause) |
     recent: u64 | decided: (u64 key hash, u64 state hash) | the snapshot's position
 
+A cursor that is bound to a region begins with: u8 2 | u8 length | the region's name.
+
 Integers are little-endian. Consumers store cursors, so later releases must read this format.
 """
 
@@ -17,7 +19,7 @@ from typing import NamedTuple
 
 from kvnode.core.messages import NodeNumber
 
-_FORMAT = b"\x01"
+_FORMAT, _REGIONAL = b"\x01", b"\x02"
 _HEAD = struct.Struct("<cQQQQQIHHHH")
 _TABLES = tuple(map(struct.Struct, ("<IQQ", "<IB", "<Q", "<QQ")))
 
@@ -60,6 +62,8 @@ class Cursor(NamedTuple):
     """The hashes of key and state of the conditional writes that were delivered last."""
     snapshot: bytes = b""
     """The scan position at which the snapshot continues, or empty bytes if there is none."""
+    region: str = ""
+    """The only region whose journals and replicas are read, or "" for all regions."""
 
 
 def encode_cursor(cursor: Cursor) -> bytes:
@@ -72,6 +76,8 @@ def encode_cursor(cursor: Cursor) -> bytes:
     )
     head = _HEAD.pack(_FORMAT, *cursor[:6], *map(len, tables))
     rows = [form.pack(*row) for form, table in zip(_TABLES, tables, strict=True) for row in table]
+    if region := cursor.region.encode():
+        head = _REGIONAL + bytes([len(region)]) + region + head
     return b"".join((head, *rows, cursor.snapshot))
 
 
@@ -81,6 +87,10 @@ def decode_cursor(data: bytes) -> Cursor:
     Raises:
         ValueError: The bytes are not a cursor of this release.
     """
+    region = ""
+    if data.startswith(_REGIONAL):
+        end = 2 + int.from_bytes(data[1:2])
+        region, data = data[2:end].decode(), data[end:]
     if not data.startswith(_FORMAT) or len(data) < _HEAD.size:
         raise ValueError("its format is unknown")
     _, generation, since, epoch, complete, time_ms, number, *counts = _HEAD.unpack_from(data)
@@ -98,4 +108,5 @@ def decode_cursor(data: bytes) -> Cursor:
         recent=tuple([each for (each,) in recent]),
         decided=tuple(decided),
         snapshot=data[end:],
+        region=region,
     )  # fmt: skip

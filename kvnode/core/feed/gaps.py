@@ -1,7 +1,11 @@
 """Decides whether a cursor can still deliver every acknowledged write.
 
 An acknowledged write is in the journals of w replicas. With w of 2 or more, a consumer can
-therefore do without the unread entries of one member (a gap), but not of two.
+therefore do without the unread entries of one member (a gap), but not of two. With several
+regions, it can do without all but one member of a write's quorum.
+
+The cursor of a `local` keyspace is bound to one region. The other regions' writes enter that
+region's journals when they are replicated or repaired.
 
 Invariant: a position skips entries only if its member becomes a gap, and stays one until the
 consumer has read all other journals to their ends.
@@ -14,6 +18,8 @@ from collections.abc import Collection, Iterable, Mapping
 from kvnode.core.feed.cursor import Cursor, Gap, Place
 from kvnode.core.journal_messages import JournalResponse
 from kvnode.core.messages import NodeNumber
+from kvnode.core.ring.quorums import Scope, write_quorums
+from kvnode.core.ring.scopes import reads_within
 from kvnode.core.ring.topology import Keyspace, Topology
 
 Responses = Mapping[NodeNumber, JournalResponse]
@@ -26,7 +32,7 @@ _CAUSES = {
 }
 
 
-def new_cursor(topology: Topology, keyspace: Keyspace, responses: Responses) -> Cursor:
+def new_cursor(topology: Topology, keyspace: Keyspace, responses: Responses, region: str) -> Cursor:
     """Return a cursor at the ends of the journals. A member that has not responded is a gap."""
     return Cursor(
         keyspace.generation,
@@ -36,13 +42,29 @@ def new_cursor(topology: Topology, keyspace: Keyspace, responses: Responses) -> 
         time_ms=max((each.expired_until for each in responses.values()), default=0),
         next_number=topology.next_number,
         places={member: Place(each.journal_id, each.end) for member, each in responses.items()},
-        gaps=dict.fromkeys(missing_members(topology, responses), Gap.UNSTARTED),
+        gaps=dict.fromkeys(missing_members(topology, responses, region), Gap.UNSTARTED),
+        region=region,
     )
 
 
-def missing_members(topology: Topology, responses: Responses) -> list[NodeNumber]:
+def members_in(topology: Topology, region: str) -> list[NodeNumber]:
+    """Return the members whose journals a cursor with this region reads."""
+    return [member.number for member in topology.members if region in ("", member.region)]
+
+
+def missing_members(topology: Topology, responses: Responses, region: str) -> list[NodeNumber]:
     """Return the members that have not responded."""
-    return [member.number for member in topology.members if member.number not in responses]
+    return [member for member in members_in(topology, region) if member not in responses]
+
+
+def bound_to(cursor: Cursor, topology: Topology, region: str) -> Cursor:
+    """Return a cursor that reads only this region's journals, or all journals for ""."""
+    others = topology.region_of.keys() - members_in(topology, region)
+    return cursor._replace(
+        places={member: each for member, each in cursor.places.items() if member not in others},
+        gaps={member: each for member, each in cursor.gaps.items() if member not in others},
+        region=region,
+    )
 
 
 def with_members(cursor: Cursor, topology: Topology) -> Cursor:
@@ -92,15 +114,20 @@ def gap_at(place: Place | None, response: JournalResponse) -> Gap | None:
     return Gap.TRIMMED if place.position < response.trimmed else None
 
 
-def allowed_gaps(cursor: Cursor, keyspace: Keyspace) -> int:
+def allowed_gaps(cursor: Cursor, topology: Topology, keyspace: Keyspace) -> int:
     """Return how many journals a consumer can do without. Earlier values of w are not known."""
-    has_changed = keyspace.other is not None or keyspace.since > cursor.complete_epoch
-    return 0 if keyspace.w == 1 or has_changed else 1
+    if keyspace.other is not None or keyspace.since > cursor.complete_epoch:
+        return 0
+    regions = [cursor.region] if cursor.region else {*topology.region_of.values()}
+    w = min(write_quorums(topology, 0, keyspace, Scope(each))[0].needed for each in regions)
+    return w - 1 if topology.is_multi_region else min(w - 1, 1)
 
 
-def may_miss_writes(cursor: Cursor, keyspace: Keyspace, missing: Iterable[NodeNumber] = ()) -> bool:
+def may_miss_writes(
+    cursor: Cursor, topology: Topology, keyspace: Keyspace, missing: Iterable[NodeNumber] = ()
+) -> bool:
     """Return whether the gaps and the missing members may hold all entries of a write."""
-    return len({*cursor.gaps, *missing}) > allowed_gaps(cursor, keyspace)
+    return len({*cursor.gaps, *missing}) > allowed_gaps(cursor, topology, keyspace)
 
 
 def may_close_gaps(missing: Collection[NodeNumber], *, is_at_end: bool) -> bool:
@@ -108,12 +135,15 @@ def may_close_gaps(missing: Collection[NodeNumber], *, is_at_end: bool) -> bool:
     return is_at_end and not missing
 
 
-def why_discontinued(cursor: Cursor, keyspace: Keyspace) -> str:
+def why_discontinued(cursor: Cursor, topology: Topology, keyspace: Keyspace) -> str:
     """Return why a cursor's feed no longer exists, or "" if it does."""
     if keyspace.generation != cursor.generation:
         return f"keyspace {keyspace.name} was {'flushed' if keyspace.flushed else 'dropped'}"
     if not keyspace.feed_s or keyspace.feed_since != cursor.feed_since:
         return f"the feed of keyspace {keyspace.name} was turned off"
+    lacks_journals = cursor.region and {*topology.region_of.values()} != {cursor.region}
+    if lacks_journals and not reads_within(topology, keyspace, cursor.region):
+        return f"keyspace {keyspace.name} is no longer local in region {cursor.region}"
     return ""
 
 

@@ -33,6 +33,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.strict_read import StrictGet
 from kvnode.core.replica.journal import proposed_expiry, state_fingerprint
+from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.paxos_note import is_proposal
@@ -72,11 +73,13 @@ class KeyReads:
         keyspace: Keyspace,
         cursor: Cursor,
         sources: Sources,
+        scope: Scope | None,
         on_batch: Callable[[], None],
     ) -> None:
         self._local, self._keyspace, self._on_batch = local, keyspace, on_batch
         self._time_ms, self._decided = cursor.time_ms, cursor.decided
         self._unread = iter(sources.items())
+        self._scope = scope
         self._bytes = 0
         self.in_flight: dict[StorageKey, StrictGet] = {}
         self.states: dict[StorageKey, KeyState] = {}
@@ -94,6 +97,7 @@ class KeyReads:
             request = ClientGet(
                 self._local.expect(partial(self._on_read, key)), key, keyspace, keyspace.r,
                 deadline, NOTHING_SEEN, b"", explain=False, with_header=not is_entry(key),
+                scope=self._scope,
             )  # fmt: skip
             self.in_flight[key] = StrictGet(request, _by_state(fingerprints), self._time_ms)
         self._local.coordinator.on_strict_gets(FEED_SESSION, self.in_flight.values())

@@ -20,12 +20,19 @@ from kvnode.core.keys import (
     partition_bounds,
     partition_of_key,
 )
+from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 
 
 def scan_request(
-    request: ChangesRequest, place: bytes, topology: Topology, *, number: int, deadline_us: int
+    request: ChangesRequest,
+    place: bytes,
+    topology: Topology,
+    scope: Scope | None,
+    *,
+    number: int,
+    deadline_us: int,
 ) -> ClientList:
     """Return the scan for the snapshot page that begins at `place`."""
     keyspace = request.keyspace
@@ -34,7 +41,7 @@ def scan_request(
     r = max(n // 2 + 1, n - keyspace.w + 1)
     return ClientList(
         number, keyspace, span._replace(start=place, hides_members=True), ScanDetail.KEYS, r,
-        request.limit, deadline_us, lists_candidates=True,
+        request.limit, deadline_us, lists_candidates=True, scope=scope,
     )  # fmt: skip
 
 

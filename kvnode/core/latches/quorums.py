@@ -2,14 +2,17 @@
 
 Any two majorities of a key's replicas intersect, so nodes need not agree on which are healthy.
 While a partition moves or n changes, the choice has a majority of each list of replicas, and so
-intersects the choices under the previous and the next topology.
+intersects the choices under the previous and the next topology. In a `local` keyspace only the
+replicas in the node's region count, so commands are isolated within each region.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import NamedTuple
 
+from kvnode.core.ring.quorums import Quorum, Scope, quorums
+from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.ring.types import VACANT
 
@@ -39,21 +42,35 @@ def choose_quorum(
         is_suspect: For each reachable node, whether the failure detector suspects it.
         in_use: The nodes at which the command has a place in the queue, which it prefers to keep.
     """
-    transfer = topology.transfer(partition)
-    lists = [topology.owner_numbers[partition], *([transfer.owners] if transfer else ())]
-    sizes = [keyspace.n, *([keyspace.other.n] if keyspace.other else ())]
     chosen: dict[int, None] = {}
     lacks_majority = False
-    for owners in (each[:n] for each in lists for n in sizes):
-        needed = majority_of(len(owners) - owners.count(VACANT))
+    for owners, needed in _majorities(topology, keyspace, partition, own):
         # Preferring low numbers lets the keys of one command, and competing nodes, meet early.
         reachable = sorted(
             (node for node in owners if node in is_suspect),
-            key=lambda node: (is_suspect[node], node not in in_use, node != own, node),
+            key=lambda node: (
+                is_suspect[node],
+                node not in in_use,
+                node != own,
+                topology.is_remote(own, node),
+                node,
+            ),
         )
         chosen |= dict.fromkeys(reachable[:needed])
         lacks_majority |= len(reachable) < needed
     return LatchQuorum(tuple(chosen) or (own,), lacks_majority)
+
+
+def _majorities(
+    topology: Topology, keyspace: Keyspace, partition: int, own: int
+) -> Iterator[Quorum]:
+    transfer, region = topology.transfer(partition), node_scope(topology, own).region
+    for nodes in (topology.owner_numbers[partition], *([transfer.owners] if transfer else ())):
+        for settings in filter(None, (keyspace.numbers, keyspace.other)):
+            owners, scope = nodes[: settings.n], Scope(region, settings.consistency)
+            needed = majority_of(len(owners) - owners.count(VACANT))
+            overall, *regional = quorums(topology, owners, scope, needed)
+            yield from regional or [overall]  # The regions' majorities add up to an overall one.
 
 
 def majority_of(replicas: int) -> int:

@@ -45,6 +45,9 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import CLIENT_SCAN_TAG
+from kvnode.core.ring.counting import are_met
+from kvnode.core.ring.quorums import Quorum, Scope, read_quorums
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.scan.merging import merge, merge_records
 from kvnode.core.scan.page import PagePart, ScanPage
 from kvnode.core.scan.slices import SliceReader
@@ -211,8 +214,9 @@ class ScanCoordinator:
         topology, request = self._replica.topology, page.request
         page.step_began = self._now
         page.step_keys = SLICE_BUSY if self._is_busy else SLICE_KEYS
+        scope = request.scope or Scope("", Consistency.GLOBAL, request.r)
         page.parts = [
-            PagePart(partition, span, topology.current_replicas(partition, request.keyspace.n))
+            PagePart(partition, span, read_quorums(topology, partition, request.keyspace, scope))
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:
@@ -228,10 +232,14 @@ class ScanCoordinator:
         """
         if part.id not in self._parts:
             return
-        if len(part.responses) >= page.request.r:
+        if are_met(part.quorums, part.responses):
             self._merge(page, part)
-        elif not self._request_more(page, part):
-            part.failure = self._quorum_failure(page.request, part)
+        else:
+            # The regions' quorums go first, because their responses also count in the overall one.
+            for quorum in reversed(part.quorums):
+                if not self._request_more(page, part, quorum):
+                    part.failure = self._quorum_failure(page.request, part, quorum)
+                    break
         if part.rows is not None or part.failure is not None:
             del self._parts[part.id]
             self._finish_step_if_done(page)
@@ -264,20 +272,22 @@ class ScanCoordinator:
 
     # ---- querying the owners -------------------------------------------------------------
 
-    def _request_more(self, page: ScanPage, part: PagePart) -> bool:
-        """Ask more owners until r responses are likely. Return False if r is impossible."""
-        suspects, r = self._coordinator.suspects, page.request.r
-        waits = [node for node in part.requests if part.is_awaiting(node)]
-        if len(part.responses) + len(waits) >= r and suspects.isdisjoint(waits):
+    def _request_more(self, page: ScanPage, part: PagePart, quorum: Quorum) -> bool:
+        """Ask more owners until a quorum is likely to be met. Return False if it cannot be."""
+        suspects, (owners, r) = self._coordinator.suspects, quorum
+        responded = quorum.count(part.responses)
+        waits = [node for node in part.requests if node in owners and part.is_awaiting(node)]
+        if responded + len(waits) >= r and suspects.isdisjoint(waits):
             return True
-        fresh = [node for node in filter(self._is_linked, part.owners) if node not in part.requests]
-        if len(part.responses) + len(waits) + len(fresh) < r:
+        fresh = [node for node in filter(self._is_linked, owners) if node not in part.requests]
+        if responded + len(waits) + len(fresh) < r:
             return False
-        # Ask one replica first, so that the others need only send a digest. A small scan asks r
-        # replicas at once, to save a round trip.
-        wanted = r if part.responses or page.is_small else 1
-        missing = wanted - len(part.responses) - sum(node not in suspects for node in waits)
-        fresh.sort(key=lambda node: (node in suspects, node != self._replica.number))
+        # Ask one replica of all first, so that the others need only send a digest. A small scan
+        # asks r replicas at once, to save a round trip.
+        wanted = r if part.responses or page.is_small else int(quorum is part.quorums[0])
+        missing = wanted - responded - sum(node not in suspects for node in waits)
+        own, is_remote = self._replica.number, self._replica.topology.is_remote
+        fresh.sort(key=lambda node: (node in suspects, node != own, is_remote(own, node)))
         for node in fresh[: max(0, missing)]:
             self._request_slice(page, part, node)
         return True
@@ -300,7 +310,7 @@ class ScanCoordinator:
         if response.status is not Status.DONE:
             return response.status.name.lower()
         space = request.keyspace
-        must_be_current = space.n > 1 and request.r + space.w > space.n
+        must_be_current = request.scope or (space.n > 1 and request.r + space.w > space.n)
         if node == self._replica.number and not self._coordinator.has_met and must_be_current:
             return "has not connected to another node yet"
         return ""
@@ -309,7 +319,7 @@ class ScanCoordinator:
 
     def _merge(self, page: ScanPage, part: PagePart) -> None:
         request = page.request
-        responses = list(part.responses.values())[: request.r]
+        responses = list(part.responses.values())
         if request.what is ScanDetail.RECORDS:
             self._merge_records(page, part, responses)
             return
@@ -412,6 +422,7 @@ class ScanCoordinator:
                 b"",
                 explain=False,
                 with_header=not is_entry(key),
+                scope=request.scope,
             )
             self._coordinator.on_get(INSIDE, get)
 
@@ -445,17 +456,23 @@ class ScanCoordinator:
             return self._failed(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF)
         return None
 
-    def _quorum_failure(self, request: ClientList, part: PagePart) -> Failure:
+    def _quorum_failure(self, request: ClientList, part: PagePart, quorum: Quorum) -> Failure:
         reachable = list(filter(self._is_linked, part.owners))
         outcomes = dict.fromkeys(reachable, "pending")
         outcomes |= dict.fromkeys(part.responses, "listed") | part.failed
         replies = [ReplyReport(each, outcomes.get(each, "unreached"), 0) for each in part.owners]
         # The scan fails as soon as r is out of reach, so the remaining replicas may not be asked.
-        if len(reachable) < request.r:
+        reachable = [node for node in reachable if node in quorum.nodes]
+        if len(reachable) < quorum.needed:
             count, state = len(reachable), "are reachable"
         else:
             count, state = sum(each not in part.failed for each in reachable), "can respond"
-        text = f"read quorum not met: {count} of {request.r} required replicas {state}"
+        text = f"read quorum not met: {count} of {quorum.needed} required replicas {state}"
+        if (
+            request.scope
+            and len(names := {*map(self._replica.topology.region_of.get, quorum.nodes)}) == 1
+        ):
+            text += f" in region {names.pop()}"
         if _OLD in part.failed.values():
             text += "; the others run an older version and must be upgraded first"
         return self._failed(request, ErrorCode.UNAVAILABLE, text, replies)

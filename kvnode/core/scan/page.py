@@ -32,6 +32,7 @@ from kvnode.core.constants import (
 )
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
 from kvnode.core.messages import Failure, GetResult, Instant, NodeNumber
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.scan.merging import digest_of
 from kvnode.core.scan_messages import (
     ClientList,
@@ -73,15 +74,16 @@ class PagePart:
     """The part of a page's range that lies within one partition."""
 
     __slots__ = (
-        "examined", "failed", "failure", "id", "owners", "partition", "place", "requests",
-        "responses", "rows", "span",
+        "examined", "failed", "failure", "id", "owners", "partition", "place", "quorums",
+        "requests", "responses", "rows", "span",
     )  # fmt: skip
 
-    def __init__(self, partition: Partition, span: KeyRange, owners: Sequence[NodeNumber]) -> None:
+    def __init__(self, partition: Partition, span: KeyRange, quorums: Sequence[Quorum]) -> None:
         self.id = 0
         self.partition = partition
         self.span = span
-        self.owners = owners
+        self.quorums = quorums
+        self.owners = quorums[0].nodes
         self.requests: dict[NodeNumber, SliceRequest] = {}
         """The latest request to each owner."""
         self.responses: dict[NodeNumber, SliceResponse] = {}
@@ -336,7 +338,7 @@ class ScanPage:
             limit=SLICE_KEYS if part.responses else self.keys_each,
             max_bytes=self.bytes_each,
             with_records=is_full and not is_digest_only,
-            is_only_replica=self.request.r == 1,
+            is_only_replica=part.quorums[0].needed == 1,
             is_digest_only=is_digest_only,
         )
         return slice_request

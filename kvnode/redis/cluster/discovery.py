@@ -5,7 +5,7 @@ Any node serves any key, so the answer only spreads the load and avoids nodes th
 Each node answers from its own failure detector, and the nodes need not agree.
 
 Invariants:
-- A node is offered only if it is connected and not suspected.
+- A node is offered only if it is in this node's region, connected and not suspected.
 - A node that is cut off offers no node, so that the client asks the next one.
 """
 
@@ -20,6 +20,8 @@ from typing import NamedTuple
 from kvnode.core.node import Node
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.ring.quorums import quorums
+from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Member
 from kvnode.redis.protocol.replies import CommandError
 
@@ -74,27 +76,28 @@ class Discovery:
         return list(dict.fromkeys((self._node.topology.name, USUAL_NAME)))
 
     def members(self) -> list[Endpoint]:
-        """Return all members, ordered by number."""
-        return [self.endpoint(member) for member in self._node.topology.members]
+        """Return the members in this node's region, ordered by number."""
+        topology = self._node.topology
+        region = node_scope(topology, self._node.number).region
+        return [self.endpoint(member) for member in topology.members if member.region == region]
 
     def offered(self) -> list[Endpoint]:
         """Return the members that clients should use, ordered by number. There may be none.
 
         Members that are leaving the cluster are offered only if no other member is up.
         """
-        members = self.members()
-        if self._is_cut_off(members):
+        if self._is_cut_off():
             return []
-        up = [each for each in members if each.health is Health.UP]
+        up = [each for each in self.members() if each.health is Health.UP]
         return [each for each in up if each.stays] or up
 
     def require_offered(self, code: str = "ERR") -> list[Endpoint]:
         """Return `offered`, or raise a CommandError with this code if that is empty."""
         if offered := self.offered():
             return offered
-        members = self.members()
+        connected, members = len(self._connected()), len(self._node.topology.members)
         why = self._why_unable() or (
-            f"this node reaches only {_connected(members)} of {len(members)} nodes, itself included"
+            f"this node reaches only {connected} of {members} nodes, itself included"
         )
         raise CommandError(f"{why}; ask another node", code)
 
@@ -171,16 +174,20 @@ class Discovery:
     def _why_unable(self) -> str:
         return self._why_closed() or (CLOCK_IS_OFF if self._node.coordinator.clock_is_off else "")
 
-    def _is_cut_off(self, members: list[Endpoint]) -> bool:
+    def _is_cut_off(self) -> bool:
         """Return whether this node is in a minority that is too small for the default quorums.
 
         Suspected members count as connected, because suspicion is often brief.
         """
-        keyspace = self._node.topology.keyspace(DEFAULT_KEYSPACE)
-        connected = _connected(members)
-        is_minority = 2 * connected <= len(members)
-        return is_minority and keyspace is not None and connected < max(keyspace.r, keyspace.w)
+        topology, connected = self._node.topology, self._connected()
+        if (keyspace := topology.keyspace(DEFAULT_KEYSPACE)) is None:
+            return False
+        scope = node_scope(topology, self._node.number)._replace(level=keyspace.consistency)
+        return any(
+            each.count(connected) < min(each.needed, len(each.nodes) // 2 + 1)
+            for each in quorums(topology, [*topology.region_of], scope, max(keyspace.r, keyspace.w))
+        )
 
-
-def _connected(members: list[Endpoint]) -> int:
-    return sum(each.health is not Health.DOWN for each in members)
+    def _connected(self) -> set[int]:
+        numbers = (member.number for member in self._node.topology.members)
+        return {number for number in numbers if self._health(number) is not Health.DOWN}

@@ -19,7 +19,14 @@ from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
 from kvnode.redis.procedures.steps import AsNode, Steps, Traced
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
-from kvnode.runtime.clients.requests import Caller, Read, Request, Response, ScanResult
+from kvnode.runtime.clients.requests import (
+    Caller,
+    ConditionalCall,
+    Read,
+    Request,
+    Response,
+    ScanResult,
+)
 
 _SMALL_VALUE_BYTES = 4 << 10
 """Values of up to this size do not count towards the limit on the values of running steps."""
@@ -64,6 +71,13 @@ class _Batch:
                     continue
             self.requests.append(request)
             self.owners.append(owner)
+
+
+def _in_scope(request: Request, caller: Caller) -> Request:
+    """Return a request with its caller's level and region, unless it needs a certain level."""
+    if isinstance(request, ConditionalCall) or request.consistency:
+        return request
+    return request._replace(consistency=caller.consistency, region=caller.region)
 
 
 class Driver:
@@ -123,6 +137,8 @@ class Driver:
 
     def _enqueue(self, run: _Run, requests: list[Request], caller: Caller) -> None:
         assert requests, "a step needs at least one request"
+        if run.caller.consistency or run.caller.region:
+            requests = [_in_scope(each, run.caller) for each in requests]
         if not self._batches:
             self._loop.call_soon(self._start_batches)
         if (batch := self._batches.get(id(caller))) is None:

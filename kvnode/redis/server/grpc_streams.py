@@ -19,6 +19,7 @@ from itertools import count
 from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages import ErrorCode
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.ring.topology import Consistency
 from kvnode.redis.procedures.driver import Driver
 from kvnode.redis.server.grpc_requests import RunningRequest, commands_of, size_of
 from kvnode.redis.state.logins import Callers, Login
@@ -181,6 +182,9 @@ class _CommandStream:
             raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
         if why := self._host.why_closed() or self._why_sent_away:
             raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
+        if message.consistency and message.consistency not in [*Consistency]:
+            text = f"consistency must be local, global or each, got {message.consistency[:32]!r}"
+            raise InvalidOperation(text)
         if message.id in self._running:
             raise InvalidOperation(f"a request with the id {message.id} is still running")
         if size > (most := min(limits.client_bytes, limits.clients_bytes // 2)):
@@ -198,6 +202,13 @@ class _CommandStream:
     def _start(
         self, message: kv_pb2.CommandsRequest, commands: list[list[bytes]], size: int
     ) -> None:
+        level = region = ""
+        if self._host.node.topology.is_multi_region:
+            region = message.region
+            level = message.consistency or ("" if region else Consistency.GLOBAL)
+        if (level, region) != (self._caller.consistency, self._caller.region):
+            # Requests share batches only as long as they share this object.
+            self._caller = self._caller._replace(consistency=level, region=region)
         request = self._running[message.id] = RunningRequest(
             message.id, self._caller.principal.address, on_hold=self._hold, reserve=self._reserve
         )

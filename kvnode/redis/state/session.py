@@ -12,6 +12,9 @@ from typing import NamedTuple, Protocol
 from kvnode.core.latches.requester import Hold
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.scopes import node_scope
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import User
 from kvnode.core.versions.hlc import HybridClock
@@ -290,6 +293,14 @@ class Session:
     def become(self, caller: Caller) -> None:
         """Run the following commands as another caller."""
         self.caller, self.is_authenticated = caller, caller is not NOBODY
+
+    def scope(self) -> Scope:
+        """Return the region and the level of the session's reads and writes."""
+        caller, node = self.caller, self.host.node
+        keyspace = node.topology.keyspace(self.keyspace)
+        level = caller.consistency or (keyspace.consistency if keyspace else Consistency.GLOBAL)
+        region = caller.region or node_scope(node.topology, node.number).region
+        return Scope(region, Consistency(level))
 
     def user(self) -> User:
         """Return the connection's user, with its current rights.

@@ -1,5 +1,7 @@
 """Runs a procedure at a key's *home*, which is its first healthy replica.
 
+With several regions, the replicas in the keyspace's home region come first.
+
 A home keeps what makes a queue fast, such as its length and where its first item is. That memory
 only saves time, so two homes at once are safe.
 
@@ -84,7 +86,11 @@ def replicas_of(topology: Topology, keyspace: str, key: bytes) -> tuple[int, ...
     if (settings := topology.keyspace(keyspace)) is None:
         raise CommandError(f"there is no keyspace {keyspace!r}", cause=ErrorCode.UNKNOWN_KEYSPACE)
     partition = partition_of_key(encode_key(keyspace, key), topology.partition_bits)
-    return topology.current_replicas(partition, settings.n)
+    replicas = topology.current_replicas(partition, settings.n)
+    if not topology.is_multi_region:
+        return replicas
+    home = topology.home_of(settings)
+    return tuple(sorted(replicas, key=lambda node: topology.region_of[node] != home))
 
 
 def may_repeat(procedure: Registered) -> bool:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
 from kvnode.core.messages import ErrorCode, Failure, GetResult
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.writes.put import Delete, Put
@@ -362,7 +363,8 @@ class TypedKey:
         for request, response in zip(requests, responses, strict=True):
             if type(response) is Failure:
                 lacks_quorum = response.code is ErrorCode.UNAVAILABLE and type(request) is not Write
-                if self._r or not lacks_quorum:
+                is_each = self.session.scope().level is Consistency.EACH  # It allows no r.
+                if self._r or is_each or not lacks_quorum:
                     raise error_of(response)
                 self._r = 1
                 return (yield from self._run_for_write(requests))

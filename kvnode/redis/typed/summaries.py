@@ -1,8 +1,8 @@
 """Gets the sizes and ranks of large keys from the replicas' summaries (kvnode.core.summaries).
 
 Invariants:
-- An answer is used only if r proven replicas have given it, with the same fingerprint, since the
-  command began. It therefore reflects the same acknowledged writes as a quorum scan.
+- An answer is used only if a quorum of proven replicas has given it, with the same fingerprint,
+  since the command began. It therefore reflects the same acknowledged writes as a quorum scan.
 - A command that gets no answer scans, so a missing summary costs only time.
 - A key whose stored members fit into one page of `SCANNED_MEMBERS` gets no summaries.
 """
@@ -14,6 +14,8 @@ from typing import Any, Final
 
 from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import encode_key
+from kvnode.core.ring.counting import are_met
+from kvnode.core.ring.quorums import Quorum, quorums
 from kvnode.core.summaries.summary import Answer, PlaceOf, Question
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import Reply
@@ -66,33 +68,35 @@ class Inquiry:
         return (yield from self.ask()) if self._pages.bit_count() == 1 else None
 
     def ask(self) -> Steps[Answer | None]:
-        """Return the answer on which r replicas agree, or None. Missing summaries get built."""
+        """Return the answer on which a quorum agrees, or None. Missing summaries get built."""
         session = self._key.session
         node, totals = session.host.node, session.host.totals
         topology = node.topology
         if (keyspace := topology.keyspace(session.keyspace)) is None:
             return None
+        owners = replicas_of(topology, session.keyspace, self._key.key)
+        needed = quorums(topology, owners, session.scope(), keyspace.r)
         replicas = [
             each
-            for each in replicas_of(topology, session.keyspace, self._key.key)
+            for each in needed[0].nodes
             if node.coordinator.is_healthy(each)
             and node.peer_levels.supports(each, FeatureLevel.SUMMARIES)
         ]
-        replicas.sort(key=lambda each: each != node.number)
-        answer = yield from self._agreed(replicas, keyspace.r)
+        replicas.sort(key=lambda each: (each != node.number, topology.is_remote(node.number, each)))
+        answer = yield from self._agreed(replicas, needed)
         if answer is None or node.topology.epoch != topology.epoch:
             totals.summary_misses += 1
             return None
         totals.summary_hits += 1
         return answer
 
-    def _agreed(self, replicas: Sequence[int], r: int) -> Steps[Answer | None]:
+    def _agreed(self, replicas: Sequence[int], needed: Sequence[Quorum]) -> Steps[Answer | None]:
         key, (start, end, position) = self._key, self._question
         arguments = [key.key_type.letter, b"%d" % key.watermark, start, end]
         arguments.append(b"" if position is None else b"%d" % position)
         supporters: dict[Answer, set[int]] = {}
         for pause_s in _PAUSES_S:
-            if len(replicas) < r:
+            if not are_met(needed, replicas):
                 break
             if pause_s:
                 yield from sleep(pause_s)
@@ -104,7 +108,7 @@ class Inquiry:
                 if reply is not None:
                     replicas.append(node)
                     supporters.setdefault(answer := Answer(*reply), set()).add(node)
-                    if len(supporters[answer]) >= r:
+                    if are_met(needed, supporters[answer]):
                         return answer
         return None
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.scan_messages import ListedKey
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.resolve import Confidence
@@ -103,7 +104,8 @@ def _replicas(session: Session) -> int:
 
 
 def _read_header(session: Session, key: bytes) -> Steps[Header]:
-    result = yield from execute(header_read(session, key, r=_replicas(session)))
+    read = header_read(session, key)._replace(r=_replicas(session), consistency=Consistency.GLOBAL)
+    result = yield from execute(read)
     if result.confidence in _NO_QUORUM:
         raise CommandError("not all replicas of the key have responded", "NOREPLICAS")
     return header_in(result)
@@ -113,7 +115,7 @@ def _remove(session: Session, key: bytes, watermark: int) -> Steps[int]:
     """Delete the members that any replica has at or under the watermark. Return their number."""
     host, removed = session.host, 0
     request = member_scan(session, key)._replace(
-        r=_replicas(session), limit=REQUESTS_PER_STEP, is_bare=False
+        r=_replicas(session), consistency=Consistency.GLOBAL, limit=REQUESTS_PER_STEP, is_bare=False
     )
     while True:
         began_ms = host.wall_ms()
@@ -163,7 +165,9 @@ def _corrected(session: Session, key: bytes, header: Header, cutoff_ms: int) -> 
 
 def _find_member(session: Session, key: bytes, watermark: int) -> Steps[tuple[KeyType, int] | None]:
     """Return the type and the timestamp of some member that counts on any replica."""
-    request = member_scan(session, key)._replace(r=_replicas(session), limit=REQUESTS_PER_STEP)
+    request = member_scan(session, key)._replace(
+        r=_replicas(session), consistency=Consistency.GLOBAL, limit=REQUESTS_PER_STEP
+    )
     while True:
         page: ScanResult = yield from execute(request)
         if (found := _first_member(page.keys, page.rows, watermark)) or not page.cursor:

@@ -36,9 +36,9 @@ class Existing(NamedTuple):
     """The stored expiry, or 0 for none."""
 
 
-def header_read(session: Session, key: bytes, r: int = 0) -> Read:
+def header_read(session: Session, key: bytes) -> Read:
     """Return the request that reads a key of any type."""
-    return Read(session.keyspace, key, r=r, with_header=True)
+    return Read(session.keyspace, key, with_header=True)
 
 
 def header_in(result: GetResult) -> Header:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import Failure
-from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
 from kvnode.core.writes.increment import Increment
 from kvnode.redis.procedures.steps import Steps, execute, sleep
 from kvnode.redis.protocol.arguments import integer_or_none
@@ -247,7 +247,7 @@ def _with_lease(
 def _write(
     session: Session, target: Target, seen: Decision, update: Update, timestamp: int
 ) -> Steps[None]:
-    """Store an update with a plain write, on a majority of the key's replicas."""
+    """Store an update with a plain write, on a majority of all the key's replicas."""
     topology = session.host.node.topology
     if (keyspace := topology.keyspace(session.keyspace)) is None:
         raise CommandError(f"keyspace {session.keyspace!r} does not exist")
@@ -255,7 +255,9 @@ def _write(
         update = update._replace(expires_ms=requested_expiry(seen.expires_ms))
     key, collection = target.address
     write = update.as_write(keyspace.name, key)._replace(
-        collection=collection, w=max(keyspace.w, keyspace.n // 2 + 1)
+        collection=collection,
+        w=max(keyspace.w, keyspace.n // 2 + 1),
+        consistency=Consistency.GLOBAL,
     )
     seen = seen._replace(value=target.value_in(seen))
     if (amount := _as_increment(keyspace, seen, update)) is not None:

@@ -19,6 +19,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvnode.core.messages import GetResult
+from kvnode.core.ring.scopes import reads_see_all_writes
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.procedures.steps import Steps, execute, read_all, wait, write_all
 from kvnode.redis.protocol.replies import CommandError, WrongType
@@ -194,8 +196,13 @@ def _read_parts(
     keyspace = session.keyspace
     names = [manifest.part(key, index) for index in indexes]
     found = yield from read_all([Read(keyspace, name) for name in names])
-    settings = session.host.node.topology.keyspace(keyspace)
-    if settings and settings.r + settings.w <= settings.n and _any_missing(found):
+    topology = session.host.node.topology
+    settings = topology.keyspace(keyspace)
+    if topology.is_multi_region and _any_missing(found):
+        # The manifest of another region's write can arrive before its parts.
+        reads = [Read(keyspace, name, consistency=Consistency.EACH) for name in names]
+        found = yield from read_all(reads)
+    elif settings and _any_missing(found) and not reads_see_all_writes(topology, settings):
         found = yield from read_all([Read(keyspace, name, r=settings.n) for name in names])
     if not _any_missing(found):
         return [each.value for each in found]

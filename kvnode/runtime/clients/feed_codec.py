@@ -17,7 +17,7 @@ def decode_changes(wire: kv_pb2.ChangesRequest) -> FeedRequest:
     """Convert a ChangesRequest into a request for a page."""
     return FeedRequest(
         wire.keyspace, wire.cursor, wire.prefix, (wire.shard, wire.shards or 1), wire.snapshot,
-        wire.limit, wire.wait_ms, wire.timeout_ms, wire.epoch,
+        wire.limit, wire.wait_ms, wire.timeout_ms, wire.epoch, wire.region,
     )  # fmt: skip
 
 

@@ -148,9 +148,11 @@ class FeedService:
                 text = f"the cursor has expired, because keyspace {name!r} was dropped"
                 raise InvalidOperation(text, ErrorCode.CURSOR_EXPIRED)
         wait_us = 1_000 * min(request.wait_ms, WAIT_MS_MAX)
+        keyspace = validator.keyspace(name)
+        scope = validator.scope(keyspace, region=request.region)
         return ChangesRequest(
             id=next(self._ids),
-            keyspace=validator.keyspace(name),
+            keyspace=keyspace,
             cursor=cursor,
             deadline_us=validator.deadline(request.timeout_ms) + wait_us,
             prefix=request.prefix,
@@ -158,6 +160,7 @@ class FeedService:
             snapshot=request.snapshot,
             limit=min(request.limit or PAGE_CHANGES, PAGE_CHANGES),
             wait_us=wait_us,
+            region=scope.region if scope else "",
         )
 
 

@@ -6,6 +6,7 @@ import asyncio
 from typing import assert_never
 
 from kvnode.core.keys import decode_key, sort_part_at
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.versions.saved import saved
 from kvnode.runtime.clients.requests import ScanRequest, ScanResult
@@ -28,6 +29,8 @@ def decode_scan(wire: kv_pb2.ListRequest) -> ScanRequest:
     return ScanRequest(
         wire.keyspace, _DETAILS[wire.what], wire.collection, wire.prefix, wire.start, wire.end,
         wire.reverse, wire.limit, wire.cursor, wire.r, wire.with_entries, wire.bare,
+        consistency=wire.consistency or ("" if wire.region else Consistency.GLOBAL),
+        region=wire.region,
     )  # fmt: skip
 
 

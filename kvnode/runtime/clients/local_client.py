@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from kvnode.core.messages import Failure, GetResult
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
@@ -37,9 +38,10 @@ class LocalClient:
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
         """Return a key's value together with its siblings, or () if it has none.
 
-        If `r` is given, that many replicas must respond, and fallback nodes do not count.
+        If `r` is given, that many replicas of any region must respond. Fallback nodes do not count.
         """
-        result = await self._execute(Read(keyspace, key, r=r), GetResult)
+        read = Read(keyspace, key, r=r, consistency=Consistency.GLOBAL if r else "")
+        result = await self._execute(read, GetResult)
         if r and result.confidence in _NO_QUORUM:
             raise LocalRequestFailed(f"fewer than {r} replicas responded")
         if result.detail is None or not result.detail.siblings:

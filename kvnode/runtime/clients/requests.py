@@ -137,6 +137,8 @@ class ScanRequest(NamedTuple):
     """Whether to omit the context of each item."""
     first_token: int = 0
     """A scan of a keyspace skips the keys with lower tokens."""
+    consistency: str = ""
+    region: str = ""
 
 
 class ScanResult(NamedTuple):
@@ -171,6 +173,7 @@ class FeedRequest(NamedTuple):
     """The time for the call in addition to its wait. 0 means the node's default."""
     epoch: int = 0
     """The epoch of the caller's topology, if it has one."""
+    region: str = ""
 
 
 Request = Read | Write | ConditionalCall | ScanRequest
@@ -185,6 +188,9 @@ class Caller(NamedTuple):
     share: Hashable
     """Under overload, all requests with the same share are queued as one client."""
     trace: Trace | None = None
+    consistency: str = ""
+    region: str = ""
+    """The level and region that the caller has chosen for its Redis commands."""
 
     @property
     def traces(self) -> tuple[Trace, ...]:

@@ -62,7 +62,11 @@ def build_scan(
     if request.cursor:
         span = _after_cursor(validator, keyspace, request.cursor, span)
     limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
-    return ClientList(op_id, keyspace, span, what, r, limit, deadline_us, request.is_bare)
+    scope = validator.scope(keyspace, request.consistency, request.region, request.r)
+    return ClientList(
+        op_id, keyspace, span, what, r, limit, deadline_us, request.is_bare,
+        scope=scope if validator.topology.is_multi_region else None,
+    )  # fmt: skip
 
 
 def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> ScanResult:

@@ -18,6 +18,7 @@ import struct
 from typing import Final, NamedTuple
 
 from kvnode.core.messages import GetResult
+from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.writes.put import Put
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.typed.keys import Member, TypedKey
@@ -74,7 +75,7 @@ def is_narrowing_due(key: TypedKey, removed: int) -> bool:
     if host.random.random() * REMOVALS_PER_NARROWING >= removed:
         return False
     keyspace = host.node.topology.keyspace(key.session.keyspace)
-    return keyspace is not None and keyspace.r + keyspace.w > keyspace.n
+    return keyspace is not None and reads_see_all_writes(host.node.topology, keyspace)
 
 
 def narrow(key: TypedKey, last: bytes, *, is_from_top: bool) -> Steps[None]:

@@ -16,6 +16,7 @@ from typing import Final
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages import GetResult
+from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete, Put
@@ -173,7 +174,9 @@ class IndexCheck:
 
     def _each_page(self, prefix: bytes, use: Callable[[list[Member]], Steps[None]]) -> Steps[None]:
         host = self._session.host
-        request = member_scan(self._session, self._key, prefix)._replace(r=self._r, limit=PAGE_KEYS)
+        request = member_scan(self._session, self._key, prefix)._replace(
+            r=self._r, consistency=Consistency.GLOBAL, limit=PAGE_KEYS
+        )
         while True:
             began_ms = host.wall_ms()
             page = yield from execute(request)
@@ -193,7 +196,12 @@ class IndexCheck:
 
     def _get(self, names: list[bytes]) -> Steps[list[GetResult]]:
         keyspace = self._session.keyspace
-        return read_all([Read(keyspace, member_key(name), self._key, self._r) for name in names])
+        return read_all(
+            [
+                Read(keyspace, member_key(name), self._key, self._r, consistency=Consistency.GLOBAL)
+                for name in names
+            ]
+        )
 
     def _counts(self, result: GetResult) -> bool:
         return result.value is not None and result.timestamp > self._watermark

@@ -8,6 +8,7 @@ from kvnode.core.constants import PAGE_BYTES, PAGE_KEYS, PAGE_US, SLICE_KEYS, SL
 from kvnode.core.key_ranges import entries_of, keys_of
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, Status
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.scan.page import PagePart, ScanPage
 from kvnode.core.scan_messages import ClientList, KeyRange, ListedKey, ScanDetail, SliceResponse
 from tests.unit.core.builders import DEFAULT, NOW, SECOND_US, at
@@ -29,7 +30,10 @@ def take(
     why: Failure | None = None,
 ) -> None:
     """Run the next step, in which every part returns these rows."""
-    made.parts = [PagePart(partition, span, (1, 2, 3)) for partition, span in made.next_parts(BITS)]
+    made.parts = [
+        PagePart(partition, span, [Quorum((1, 2, 3), 2)])
+        for partition, span in made.next_parts(BITS)
+    ]
     for part in made.parts:
         response = SliceResponse(1, Status.DONE, (), (), (), (), b"", examined)
         part.responses, part.place, part.failure = {1: response}, place, why
@@ -96,7 +100,9 @@ def test_count_ignores_the_page_limit() -> None:
 
 def test_failure_ends_the_page_before_the_failed_key() -> None:
     made, some = page(), rows(3)
-    made.parts = [part] = [PagePart(p, span, (1, 2)) for p, span in made.next_parts(BITS)]
+    made.parts = [part] = [
+        PagePart(p, span, [Quorum((1, 2), 2)]) for p, span in made.next_parts(BITS)
+    ]
     part.responses = {1: SliceResponse(1, Status.DONE, (), (), (), (), b"")}
     part.rows = dict.fromkeys([row.key for row in some])
     part.rows[some[0].key] = some[0]

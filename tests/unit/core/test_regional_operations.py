@@ -1,0 +1,156 @@
+"""Conflicts, counters, conditional writes, scans, latches and the feed in several regions."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.eviction.leaders import Leaders
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.key_ranges import keys_of
+from kvnode.core.latches.quorums import choose_quorum
+from kvnode.core.messages import ErrorCode, Failure, PutResult
+from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.topology import Consistency
+from kvnode.core.writes.increment import Increment
+from kvproto.conditional import Action, Condition, Verdict
+from tests.support.core.cluster import Cluster
+from tests.support.core.conditional import attempt, call, result_of, stats
+from tests.support.core.feed import Consumer, key, values
+from tests.support.core.increments import WRITER
+from tests.support.core.scans import scan_all, scan_page
+from tests.unit.core.builders import KEY, regional_topology
+
+pytestmark = pytest.mark.slow
+
+EU, US = Scope("eu"), Scope("us")
+THREE = {"eu": 3, "us": 3, "ap": 1}
+
+
+def cluster_of(replicas=None, *, jobs=(JobName.FEED,), **settings):
+    topology = regional_topology(replicas, **settings)
+    return Cluster(replace(topology, has_conditional_writes=True), jobs=jobs)
+
+
+def set_level(cluster, level):
+    old, epoch = cluster.topology, cluster.topology.epoch + 1
+    keyspace = replace(old.keyspaces[0], consistency=level, since=epoch)
+    cluster.install(replace(old, epoch=epoch, keyspaces=(keyspace,)))
+
+
+def scanned(cluster, scope):
+    keyspace = cluster.topology.keyspaces[0]
+    return {row.key for row in scan_all(cluster, keys_of(keyspace), keyspace=keyspace, scope=scope)}
+
+
+def test_writes_on_both_sides_of_a_cut_converge_and_reach_the_feed_and_the_conflict_log():
+    cluster, counter = cluster_of(jobs=tuple(JobName), feed_s=600), key(b"count")
+    consumer = Consumer(cluster, region="eu")
+    cluster.cut("us")
+    for amount, scope in enumerate((EU, US), 3):
+        assert isinstance(cluster.put(key(b"k"), scope.region.encode(), scope=scope), PutResult)
+        write_id = (WRITER + amount).to_bytes(8) + (1).to_bytes(8)
+        add = Increment(b"%d" % amount)
+        cluster.run(cluster.write_request(add, counter, scope=scope, write_id=write_id))
+    assert dict(values(consumer.catch_up())) == {b"k": b"eu", b"count": b"3"}
+    cluster.heal()
+    cluster.advance(40)
+    for host in cluster.hosts.values():
+        assert [each.value for each in host.record(key(b"k")).versions] == [b"us"]
+    assert [cluster.get(counter, scope=each).value for each in (EU, US)] == [b"7", b"7"]
+    logged = [entry for host in cluster.hosts.values() for entry in host.conflict_log()]
+    assert {each.value for entry in logged for each in entry.losers} == {b"eu"}
+    assert dict(values(consumer.catch_up())) == {b"k": b"us", b"count": b"7"}
+
+
+def test_one_of_two_regions_wins_a_put_if_which_the_home_region_proposes():
+    cluster = cluster_of(home="us")
+    writes = {n: attempt(cluster, Action.PUT, Condition.ABSENT, value=b"%d" % n) for n in (1, 4)}
+    for number, write in writes.items():
+        cluster.send(write, to=number)
+    cluster.deliver()
+    verdicts = {result_of(cluster, write).verdict for write in writes.values()}
+    assert verdicts == {Verdict.WON, Verdict.FAILED}
+    proposers = [number for number in cluster.hosts if stats(cluster, number).rounds]
+    assert proposers == [cluster.replicas(KEY, "us")[0]]
+
+
+def test_only_the_side_with_a_global_majority_wins_a_put_if():
+    cluster = cluster_of(THREE)
+    cluster.cut("eu")
+    assert isinstance(call(cluster, Action.PUT, Condition.ABSENT, value=b"eu", to=1), Failure)
+    assert call(cluster, Action.PUT, Condition.ABSENT, value=b"us", to=4).verdict is Verdict.WON
+    cluster.heal()
+    assert call(cluster, Action.READ, to=1).value == b"us"
+
+
+def test_a_local_scan_and_snapshot_send_nothing_over_the_link_even_if_replicas_differ():
+    cluster = cluster_of(feed_s=60)
+    cluster.drops = lambda sender, receiver, _: receiver not in (2, 3)
+    cluster.put(KEY, b"v", scope=EU, to=2)
+    cluster.drops = cluster.crosses_regions
+    cluster.sent.clear()
+    assert scanned(cluster, EU) == {KEY}
+    assert {each.key for each in Consumer(cluster, region="eu", snapshot=True).catch_up()} == {KEY}
+    assert not [each for each in cluster.sent if cluster.crosses_regions(*each)]
+
+
+def test_a_scan_at_each_needs_every_region_and_finds_its_local_writes():
+    cluster, each = cluster_of(THREE), Scope("eu", Consistency.EACH)
+    keyspace = cluster.topology.keyspaces[0]
+    cluster.cut("ap")
+    cluster.put(KEY, b"v", scope=Scope("ap"))
+    assert scanned(cluster, Scope("eu", Consistency.GLOBAL)) == set()
+    scan_page(cluster, keys_of(keyspace), keyspace=keyspace, scope=each)
+    assert "0 of 1 required replicas are reachable in region ap" in cluster.pages.pop().message
+    cluster.heal()
+    assert scanned(cluster, each) == {KEY}
+
+
+def test_a_cursor_keeps_its_region_when_its_consumer_moves():
+    cluster = cluster_of(feed_s=60)
+    consumer = Consumer(cluster, region="eu")
+    cluster.cut("us")
+    cluster.put(KEY, b"v", scope=EU)
+    assert consumer.page(to=4, region="us").code is ErrorCode.UNAVAILABLE
+    cluster.heal()
+    assert [each.key for each in consumer.catch_up(to=4, region="us")] == [KEY]
+
+
+def test_a_cursor_survives_a_change_to_local_but_not_the_change_back():
+    cluster = cluster_of(feed_s=60, consistency=Consistency.GLOBAL)
+    consumer = Consumer(cluster, region="eu")
+    cluster.put(KEY, b"v", scope=US)
+    set_level(cluster, Consistency.LOCAL)
+    cluster.cut("us")
+    assert [each.key for each in consumer.catch_up()] == [KEY]
+    set_level(cluster, Consistency.GLOBAL)
+    assert consumer.page().code is ErrorCode.CURSOR_EXPIRED
+
+
+def test_a_global_feed_continues_only_while_a_majority_remains():
+    cluster = cluster_of(THREE, feed_s=60, consistency=Consistency.GLOBAL)
+    consumer = Consumer(cluster, region="eu")
+    cluster.cut("us")
+    cluster.put(KEY, b"v", scope=EU)
+    assert [each.key for each in consumer.catch_up()] == [KEY]
+    cluster.cut("ap")
+    assert consumer.page().code is ErrorCode.UNAVAILABLE
+
+
+@pytest.mark.parametrize(
+    ("level", "nodes"), [("local", {4, 5}), ("global", {1, 4, 5, 6}), ("each", {1, 2, 4, 5})]
+)
+def test_latches_are_taken_at_the_keyspace_level(level, nodes):
+    topology = regional_topology(consistency=Consistency(level))
+    healthy = dict.fromkeys(range(1, 7), False)
+    chosen = choose_quorum(topology, topology.keyspaces[0], 0, 5, healthy, ())
+    assert (set(chosen.nodes), chosen.lacks_majority) == (nodes, False)
+
+
+def test_each_region_has_its_own_leader_for_evictions_from_a_local_keyspace():
+    cluster = cluster_of()
+    for number, region in cluster.topology.region_of.items():
+        leaders = Leaders(cluster[number].replica, cluster[number].node.coordinator)
+        assert leaders.of(KEY, cluster.topology.keyspaces[0]) == cluster.replicas(KEY, region)[0]

@@ -1,0 +1,66 @@
+"""Redis commands on the only node of a region, while the other region is away."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.core.features import CURRENT_LEVEL
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.session import node_session
+from kvnode.redis.typed.homes import replicas_of
+from kvnode.redis.typed.sweeps import check
+from tests.unit.core.builders import regional_topology
+from tests.unit.redis.builders import PATIENT
+from tests.unit.redis.grpc_streams import talking
+
+TOPOLOGY = regional_topology({"eu": 1, "us": 3}, home="us")
+REMOTE = (2, 3, 4)
+pytestmark = pytest.mark.site(TOPOLOGY, **PATIENT)
+
+REPLIES = {
+    "SET s v EX 1000": b"OK", "GET s": b"v", "PERSIST s": 1, "TTL s": -1, "MSET a 1 b 2": b"OK",
+    "MGET a b": [b"1", b"2"], "DEL a b": 2, "INCRBY n 5": 5, "DECR n": 4, "EXPIRE n 1000 NX": 1,
+    "HSET h f 1 g 2": 2, "HINCRBY h f 2": 3, "HDEL h g": 1, "HGETALL h": [b"f", b"3"],
+    "EXPIRE h 1000": 1, "SADD t x y": 2, "SREM t x": 1, "SMEMBERS t": [b"y"], "SCARD t": 1,
+    "ZADD z 1 x 2 y": 2, "ZRANK z y": 1, "ZREM z x": 1, "ZRANGE z 0 -1": [b"y"],
+    "ZREMRANGEBYSCORE z 0 9": 1, "DEL z": 0, "KEYS h*": [b"h"], "DBSIZE": 4,
+    "SENTINEL get-master-addr-by-name mymaster": [b"127.0.0.1", b"7001"],
+    "SENTINEL SENTINELS mymaster": [],
+}  # fmt: skip
+
+
+def lose_link(site, *, is_noticed=True):
+    """Let the other region's nodes connect, and then never respond."""
+    for number in REMOTE:
+        site.node.peer_levels.record(number, CURRENT_LEVEL)
+        site.node.coordinator.on_peer_up(number)
+        if is_noticed:
+            site.node.coordinator.on_peer_down(number)
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+async def test_ordinary_commands_do_not_need_the_other_region(site, is_noticed):
+    lose_link(site, is_noticed=is_noticed)
+    redis = site.connect()
+    assert {command: await redis(command) for command in REPLIES} == REPLIES
+    assert site.node.latches.without_majority == 0
+
+
+async def test_a_grpc_request_chooses_its_level_and_is_global_if_it_names_nothing(site):
+    lose_link(site)
+    async with talking(site) as talk:
+        for fields in ({}, {"consistency": "each"}, {"region": "us"}):
+            assert "NOREPLICAS" in str(await talk("HSET h f v", **fields))
+        await talk("HSET h g v", region="eu")
+        assert "must be local" in (await talk("GET k", consistency="all")).failure.message
+    assert await site.connect()("HKEYS h") == [b"g"]
+
+
+async def test_cleanup_waits_for_the_other_region(site):
+    lose_link(site)
+    with pytest.raises(CommandError, match="NOREPLICAS"):
+        await site.run_steps(check(node_session(site.redis.host, "default"), b"h", 0))
+
+
+def test_homes_are_in_the_home_region_first():
+    assert {replicas_of(TOPOLOGY, "default", b"%d" % key)[-1] for key in range(20)} == {1}
