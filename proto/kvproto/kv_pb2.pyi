@@ -2102,7 +2102,7 @@ class CommandsRequest(_message.Message):
     consistency: _builtins.str
     """As in GetRequest."""
     region: _builtins.str
-    """The region whose replicas `local` uses. Empty means the node's."""
+    """As in PipelineRequest."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
         """At most 1,024."""

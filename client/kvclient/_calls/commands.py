@@ -71,7 +71,7 @@ _PAUSES_S = 0.02, 0.5
 """The first and the longest pause, in seconds, after all nodes have been tried."""
 _NODE_SHARE = 0.9
 """The share of the time left in which the node may begin commands, so that it can still reply."""
-_FIELDS_BYTES = 64
+_FIELDS_BYTES = 128
 """The space in a request for the fields that are set for each attempt."""
 
 
@@ -193,7 +193,9 @@ class Pipeline:
     ) -> tuple[list[Any], bool]:
         """Return one node's results, and whether they come from the node itself."""
         request, left_s = self._request, deadline - asyncio.get_running_loop().time()
-        request.consistency = cluster.engine.router.consistency
+        router = cluster.engine.router
+        request.consistency = router.consistency
+        request.region = router.region if router.is_multi_region else ""
         request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * left_s), (1 << 32) - 1))
         try:
             response = await cluster.commands.stream_to(address).call(request, deadline)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.conditional.proposer import ProposerStats
 from kvnode.core.eviction.leaders import Leaders
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.key_ranges import keys_of
@@ -49,8 +50,9 @@ def test_writes_on_both_sides_of_a_cut_converge_and_reach_the_feed_and_the_confl
     consumer = Consumer(cluster, region="eu")
     cluster.cut("us")
     for amount, scope in enumerate((EU, US), 3):
-        assert isinstance(cluster.put(key(b"k"), scope.region.encode(), scope=scope), PutResult)
         write_id = (WRITER + amount).to_bytes(8) + (1).to_bytes(8)
+        put = cluster.put(key(b"k"), scope.region.encode(), scope=scope, write_id=write_id)
+        assert isinstance(put, PutResult)
         add = Increment(b"%d" % amount)
         cluster.run(cluster.write_request(add, counter, scope=scope, write_id=write_id))
     assert dict(values(consumer.catch_up())) == {b"k": b"eu", b"count": b"3"}
@@ -60,7 +62,7 @@ def test_writes_on_both_sides_of_a_cut_converge_and_reach_the_feed_and_the_confl
         assert [each.value for each in host.record(key(b"k")).versions] == [b"us"]
     assert [cluster.get(counter, scope=each).value for each in (EU, US)] == [b"7", b"7"]
     logged = [entry for host in cluster.hosts.values() for entry in host.conflict_log()]
-    assert {each.value for entry in logged for each in entry.losers} == {b"eu"}
+    assert {each.value for entry in logged for each in entry.loser.versions} == {b"eu"}
     assert dict(values(consumer.catch_up())) == {b"k": b"us", b"count": b"7"}
 
 
@@ -71,8 +73,8 @@ def test_one_of_two_regions_wins_a_put_if_which_the_home_region_proposes():
         cluster.send(write, to=number)
     cluster.deliver()
     verdicts = {result_of(cluster, write).verdict for write in writes.values()}
-    assert verdicts == {Verdict.WON, Verdict.FAILED}
-    proposers = [number for number in cluster.hosts if stats(cluster, number).rounds]
+    assert verdicts == {Verdict.WON, Verdict.UNRECORDED}
+    proposers = [number for number in cluster.hosts if stats(cluster, number) != ProposerStats()]
     assert proposers == [cluster.replicas(KEY, "us")[0]]
 
 

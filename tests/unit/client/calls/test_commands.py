@@ -51,7 +51,10 @@ def run(commands, *answers, repeat_writes=True, timeout_s=60):
         topology=SimpleNamespace(members=nodes),
         engine=SimpleNamespace(
             router=SimpleNamespace(
-                consistency="", coordinators=lambda *_: nodes, partition=lambda *_: 0
+                consistency="",
+                is_multi_region=False,
+                coordinators=lambda *_: nodes,
+                partition=lambda *_: 0,
             )
         ),
         commands=SimpleNamespace(stream_to=stream_to, is_failing=lambda _: False),
