@@ -85,7 +85,7 @@ class ClockSkews:
         node of another region disagrees. A node that is alone in its region confirms nothing.
         """
         agreeing = 1
-        for node in self._up & self._offsets_ms.keys():
+        for node in sorted(self._up & self._offsets_ms.keys()):
             agrees = abs(self._offsets_ms[node] - self._own_ms) <= self._max_skew_ms
             if not topology.is_remote(own, node):
                 agreeing += agrees
