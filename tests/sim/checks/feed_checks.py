@@ -47,8 +47,7 @@ class FeedView:
     ) -> None:
         self.request = request
         """The consumer's next request, with its saved cursor."""
-        self.level = Level("", next((each.name for each in world.born.regions), ""))
-        """Consumers run in the first region, at the level of their keyspace."""
+        self.level = Level("", request.region)
         self.caught_up_us = -1
         """When the latest call began that has caught up."""
         self.last_failure: Failure | None = None

@@ -107,13 +107,14 @@ class FeedWorkloads:
         self.consumers.append(Consumer(self._world, name, view))
         return self.consumers[-1]
 
-    def begin(self, item: Operation) -> None:
+    def begin(self, item: Operation, region: str) -> None:
         """Start a consumer with random options."""
         chance = self._world.chance(f"options of {item.id}")
         shards = chance.choice((1, 1, 1, 2, 3))
         consumer = self.add(
             item.id,
             item.keyspace,
+            region=region,
             prefix=item.key.encode(),
             shard=(chance.randrange(shards), shards),
             snapshot=chance.random() < 0.75,

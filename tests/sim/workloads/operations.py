@@ -75,7 +75,7 @@ class Workloads:
         elif item.kind in TYPED_KINDS:
             self.typed.begin(item)
         elif item.kind == "consume":
-            self.feed.begin(item)
+            self.feed.begin(item, self.clients[item.client].region)
         else:
             KINDS[item.kind](self, item)
 
