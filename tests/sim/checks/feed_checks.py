@@ -236,7 +236,11 @@ class FeedView:
             for numbers in filter(None, (keyspace.numbers, keyspace.other))
         }
         spare = 1 if len(settings) == 1 and min(settings).w > 1 else 0
-        if len(lost := self._lost | self._lost_journals()) <= spare:
+        joined = [each.name for each in world.topology.regions if each.state == "joined"]
+        is_unbound = cursor.region and (
+            cursor.region not in joined or any(each.consistency != "local" for each in settings)
+        )
+        if len(lost := self._lost | self._lost_journals()) <= spare and not is_unbound:
             text = f"{self._name} lacks only the journals of {sorted(lost)}, but {failure.message}"
             world.watch.fail("15-expires-for-cause", None, text)
         self.start_again()

@@ -93,7 +93,8 @@ class LatchWorkload:
     # ---- workers ---------------------------------------------------------------------------
 
     def _start_workers(self, node):
-        for writes in (True, False, False):
+        # Regions double the nodes and the replicas, so their nodes have only one worker each.
+        for writes in (True,) if self.world.born.regions else (True, False, False):
             self.world.hosts[node].later(0, partial(self._begin, node, writes))
 
     def _begin(self, node, writes):

@@ -142,7 +142,9 @@ class Client:
         self.engine.connections = list(connections.values())
         had_regions = self.engine.router.is_multi_region
         self.engine.router.install(topology, connections)
-        if self.engine.router.is_multi_region and not had_regions:
+        if self.region and self.region != self.engine.router.region:  # It has been removed.
+            self.move_to(self.engine.router.region)
+        elif self.engine.router.is_multi_region and not had_regions:
             self.engine.resend_pending(self.now_s)
         for stream in old.values():
             stream.end("left the cluster")
