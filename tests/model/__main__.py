@@ -32,7 +32,9 @@ def _parser() -> argparse.ArgumentParser:
     length.add_argument("--replay", type=Path, metavar="FILE", help="run the steps in this file")
     add("--rounds", type=int, default=2, help="rounds of about 400 steps per seed (default: 2)")
     add("--collection-max", type=int, default=30_000, metavar="N", help="largest collection")
-    add("--users", action="store_true", help="use TLS, and add users with limited rights")
+    variant = parser.add_mutually_exclusive_group().add_argument
+    variant("--users", action="store_true", help="use TLS, and add users with limited rights")
+    variant("--regions", action="store_true", help="use two regions, and cut their link")
     add("--kvnode", metavar="PATH", help="run nodes and commands with this `kvnode` command")
     add("--shrink-seconds", type=float, default=180.0, metavar="S", help="default: 180")
     add("--print", action="store_true", help="print the steps instead of running them")
@@ -50,7 +52,13 @@ def _sequences(options: argparse.Namespace, runner: Runner) -> Iterator[tuple[st
         seed = first + number - 1
         yield (
             f"seed {seed}",
-            runner.steps_of(seed, options.rounds, options.collection_max, users=options.users),
+            runner.steps_of(
+                seed,
+                options.rounds,
+                options.collection_max,
+                users=options.users,
+                regions=options.regions,
+            ),
         )
         if number >= options.seeds and time.monotonic() >= deadline:
             return

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tests.model import cache
 from tests.model.clients import NEW
 from tests.model.reading import contents_of
@@ -65,6 +67,10 @@ def _compare_topology(world: World) -> None:
         for name, each in topology.keyspaces.items()
         if name != cache.KEYSPACE
     }
-    expected = sorted(world.layout.members), world.layout.keyspaces
+    layout = world.layout
+    nodes = sorted(layout.members + layout.remote)
+    majority = len(nodes) // 2 + 1
+    overall = {"n": len(nodes), "r": majority, "w": majority} if layout.remote else {}
+    expected = nodes, {name: replace(each, **overall) for name, each in layout.keyspaces.items()}
     if (members, keyspaces) != expected:
         raise Failure("wrong topology", f"found {members, keyspaces}; expected {expected}")

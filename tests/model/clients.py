@@ -133,6 +133,6 @@ class Clients:
                 self._tokens[name] = client.session.export()
             client.close()
 
-    def close(self) -> None:
+    def close(self, *, keep_sessions: bool = False) -> None:
         for name in list(self._open):
-            self.disconnect(name)
+            self.disconnect(name, keep_session=keep_sessions)

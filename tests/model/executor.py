@@ -50,7 +50,10 @@ def execute(
         steps = [*steps, Converge()]
     with ExitStack() as stack:
         is_secured = any(step.needs_users for step in steps)
-        world = World(stack, folder, Layout(), kvnode, is_secured=is_secured)
+        layout = Layout()
+        if any(step.needs_regions for step in steps):
+            layout.use_regions()
+        world = World(stack, folder, layout, kvnode, is_secured=is_secured)
         result = Result(notes=world.notes)
         for step in steps:
             if not step.is_possible(world.layout):

@@ -11,9 +11,10 @@ import random
 from collections import deque
 
 from tests.model.reference.layout import Layout
-from tests.model.steps.base import DRAWS, INTERLEAVED_DRAWS, USER_DRAWS, Draw, Step
+from tests.model.steps.base import DRAWS, INTERLEAVED_DRAWS, REGION_DRAWS, USER_DRAWS, Draw, Step
 from tests.model.steps.caches import UseCache
 from tests.model.steps.feeds import FollowFeeds
+from tests.model.steps.regions import is_regional
 
 _TRIES = 12
 """How often a round retries drawing a step that is impossible, each time a few steps later."""
@@ -23,7 +24,7 @@ def generate(seed: int, layout: Layout, rounds: int = 1, *, users: bool = False)
     """Return the steps for a seed. `layout` is the initial layout, and is modified."""
     rng, other_rng = random.Random(seed), random.Random(f"interleaved {seed}")
     steps: list[Step] = [FollowFeeds(), UseCache()]
-    registered = [*DRAWS, *USER_DRAWS] if users else DRAWS
+    registered = [*DRAWS, *(USER_DRAWS if users else ()), *(REGION_DRAWS if layout.remote else ())]
     for _ in range(rounds):
         waiting = deque((draw, _TRIES) for draw in _shuffled(registered, rng))
         interleaved = _shuffled(INTERLEAVED_DRAWS, other_rng)
@@ -48,7 +49,7 @@ def _possible_steps(draw: Draw, rng: random.Random, layout: Layout) -> list[Step
     drawn = draw(rng, layout) or []
     possible = []
     for step in [drawn] if isinstance(drawn, Step) else drawn:
-        if step.is_possible(layout):
+        if step.is_possible(layout) and (not layout.remote or is_regional(step)):
             step.update_layout(layout)
             possible.append(step)
     return possible

@@ -32,9 +32,18 @@ class Runner:
     on_step: Callable[[Step, float], None] | None = None
 
     def steps_of(
-        self, seed: int, rounds: int = 1, collection_max: int = 30_000, *, users: bool = False
+        self,
+        seed: int,
+        rounds: int = 1,
+        collection_max: int = 30_000,
+        *,
+        users: bool = False,
+        regions: bool = False,
     ) -> list[Step]:
-        return generate(seed, Layout(collection_max), rounds, users=users)
+        layout = Layout(collection_max)
+        if regions:
+            layout.use_regions()
+        return generate(seed, layout, rounds, users=users)
 
     def run(self, steps: Sequence[Step], folder: Path) -> Result:
         """Run steps in a folder. The nodes' data and logs are kept only after a failure."""

@@ -22,7 +22,7 @@ from tests.model.health import Health
 from tests.model.redis_clients import RedisClients
 from tests.model.reference.copies import Contents, Snapshot
 from tests.model.reference.failure import Failure
-from tests.model.reference.layout import FOUNDERS, NODES, Layout
+from tests.model.reference.layout import FOUNDERS, NODES, REGIONS, Layout
 from tests.model.reference.model import Model
 from tests.model.reference.typed import TypedKey
 from tests.model.values import VALUE_BYTES_MAX
@@ -76,13 +76,15 @@ class World:
         self.model = Model(layout)
         self.files = folder / "files"
         self.files.mkdir(parents=True)
+        regions = {name: len(nodes) for name, nodes in REGIONS.items()} if layout.remote else None
         self.cluster = stack.enter_context(
             Cluster(
                 len(FOUNDERS),
-                newcomers=len(NODES) - len(FOUNDERS),
+                regions=regions,
+                newcomers=0 if regions else len(NODES) - len(FOUNDERS),
                 directory=folder / "cluster",
                 settings=_SETTINGS,
-                links=False,
+                links=bool(regions),
                 is_secured=is_secured,
                 command=self._command,
                 environment=self._environment,
@@ -92,7 +94,7 @@ class World:
         stack.callback(self.loop.close)
         self.clients = Clients(self.seeds, self.loop)
         stack.callback(self.clients.close)
-        self.health = Health(self.cluster, NODES)
+        self.health = Health(self.cluster, layout.members + layout.remote if regions else NODES)
         stack.callback(self.health.close)
         self.notes: Counter[str] = Counter()
         self.caller = Caller(self.clients, self.model, self.health.check, self.notes)

@@ -47,7 +47,9 @@ def needs_anti_entropy(steps):
 def test_the_quick_seed_uses_every_step_and_needs_anti_entropy():
     """A new kind of step changes every sequence. If this fails, choose another QUICK_SEED."""
     steps = Runner().steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)
-    expected = {name for name, kind in STEP_TYPES.items() if not kind.needs_users}
+    expected = {
+        name for name, kind in STEP_TYPES.items() if not (kind.needs_users or kind.needs_regions)
+    }
     assert {type(step).__name__ for step in steps} == expected
     assert needs_anti_entropy(steps)
 
@@ -98,14 +100,14 @@ def test_feeds_and_eviction_agree_with_the_model_through_faults_and_a_join(tmp_p
 @pytest.mark.slow
 @pytest.mark.skipif(not is_soak(), reason="more seeds run in `python -m tests.soak model`")
 def test_consecutive_seeds_agree_with_the_model(tmp_path, seed):
-    """Two fixed seeds, then fresh seeds for half an hour, the odd ones with users."""
+    """Two fixed seeds, then fresh seeds for half an hour, some with users or regions."""
     runner = Runner(shrink_s=600)
     for fixed in FURTHER_SEEDS:
         steps = runner.steps_of(fixed, collection_max=QUICK_COLLECTION)
         check(runner, steps, tmp_path, f"seed {fixed}")
     deadline = time.monotonic() + lasting(0, soak_s=1_800)
     for number in itertools.count(seed):
-        steps = runner.steps_of(number, rounds=2, users=number % 2 == 1)
+        steps = runner.steps_of(number, rounds=2, users=number % 2 == 1, regions=number % 4 == 0)
         check(runner, steps, tmp_path, f"seed {number}")
         if time.monotonic() >= deadline:
             break

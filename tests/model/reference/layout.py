@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 FOUNDERS = ("n1", "n2", "n3")
 NODES = (*FOUNDERS, "n4", "n5")
+REGIONS = {"eu": FOUNDERS, "us": ("n4", "n5", "n6")}
 
 
 @dataclass(frozen=True)
@@ -62,6 +63,9 @@ class Layout:
         backup: the keyspaces in the latest backup.
         recent_keys: the keys that the generator has chosen, so that later steps can reuse them.
         users: the rights of each user that a step has created.
+        remote: the nodes of the other region. `members` and `keyspaces` describe only the region
+            in which the clients are.
+        is_cut: whether the link between the regions is cut.
     """
 
     collection_max: int = 30_000
@@ -77,6 +81,16 @@ class Layout:
     backup: dict[str, Settings] = field(default_factory=dict)
     recent_keys: list[dict[str, str]] = field(default_factory=list)
     users: dict[str, list] = field(default_factory=dict)
+    remote: list[str] = field(default_factory=list)
+    is_cut: bool = False
+
+    def use_regions(self) -> None:
+        """Make an initial layout that of a cluster with two regions."""
+        self.members, self.remote = map(list, REGIONS.values())
+        self.keyspaces["default"] = Settings(resolve="newest")
+
+    def switch_region(self) -> None:
+        self.members, self.remote = self.remote, self.members
 
     def recent_settings(self, keyspace: str) -> list[Settings]:
         """Return all settings that some node may still apply to a keyspace."""
@@ -154,5 +168,6 @@ class Layout:
         everyone = [*self.members, *filter(None, [self.joining])]
         self.members = [node for node in everyone if node != self.leaving]
         self.wiped = self.joining = self.leaving = None
+        self.is_cut = False
         self.away.clear()
         self.earlier.clear()

@@ -14,6 +14,7 @@ from tests.model.steps import (
     listings,
     nodes,
     redis,
+    regions,
     typed,
     users,
 )
@@ -32,6 +33,7 @@ __all__ = [
     "listings",
     "nodes",
     "redis",
+    "regions",
     "typed",
     "users",
 ]

@@ -19,6 +19,8 @@ STEP_TYPES: dict[str, type[Step]] = {}
 DRAWS: list[tuple[Draw, int]] = []
 USER_DRAWS: list[tuple[Draw, int]] = []
 """Drawn only on request, so that they do not change the sequence of a seed without users."""
+REGION_DRAWS: list[tuple[Draw, int]] = []
+"""Drawn only for a cluster with regions."""
 INTERLEAVED_DRAWS: list[tuple[Draw, int]] = []
 """Drawn between the others from a random stream of their own, so that they do not change which
 other steps a seed gives. They must leave the layout unchanged.
@@ -32,6 +34,8 @@ class Step:
     """The step changes nothing, so the shrinker tries to remove it first."""
     needs_users: ClassVar[bool] = False
     """The step needs a secured cluster."""
+    needs_regions: ClassVar[bool] = False
+    """The step needs a cluster with regions."""
 
     def is_possible(self, layout: Layout) -> bool:
         """Return whether the step can run. Otherwise it is skipped."""
@@ -56,7 +60,7 @@ def step(
         cls.needs_users = needs_users
         if per_round:
             draws = USER_DRAWS if needs_users else INTERLEAVED_DRAWS if is_interleaved else DRAWS
-            draws.append((cls.draw, per_round))
+            (REGION_DRAWS if cls.needs_regions else draws).append((cls.draw, per_round))
         return cls
 
     return register

@@ -13,11 +13,12 @@ class UseCache(Step):
     """From now on, each step is followed by writes and reads in an evicting keyspace."""
 
     def is_possible(self, layout):
-        return not layout.impaired
+        return not (layout.impaired or layout.is_cut)
 
     def run(self, world):
         def create(db):
-            db.create_keyspace(KEYSPACE, sloppy=False, max_bytes=MAX_BYTES, evict="lru")
+            level = {"consistency": "local", "resolve": "newest"} if world.layout.remote else {}
+            db.create_keyspace(KEYSPACE, sloppy=False, max_bytes=MAX_BYTES, evict="lru", **level)
 
         if world.is_this_version and world.cache is None:
             change_topology(world, "admin", create, kvclient.InvalidRequest)

@@ -194,6 +194,8 @@ class Converge(Step):
 
     def run(self, world):
         layout = world.layout
+        if layout.is_cut:
+            world.cluster.heal()
         for ending in (*(Revive(node=node) for node in layout.away), FinishCommand()):
             if ending.is_possible(layout):
                 ending.run(world)

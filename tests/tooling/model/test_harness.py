@@ -33,7 +33,7 @@ def test_a_seed_determines_its_steps():
 
 
 def test_a_few_seeds_use_every_type_of_step():
-    sequences = [Runner().steps_of(seed, users=seed == 0) for seed in range(5)]
+    sequences = [Runner().steps_of(seed, users=seed == 0, regions=seed == 5) for seed in range(6)]
     used = {type(step).__name__ for steps in sequences for step in steps}
     assert used == set(STEP_TYPES)
 
