@@ -31,6 +31,7 @@ from bench import (
     own,
     page,
     profiler,
+    regions,
     report,
     resp,
     ring,
@@ -275,6 +276,22 @@ def _show_rows(kind: str, arguments: argparse.Namespace, rows: list[dict[str, An
     return 0
 
 
+def between_regions(arguments: argparse.Namespace) -> int:
+    """Print the latencies and the catch-up time of two regions, without and with a delay."""
+    where = _machine(arguments.dir)
+    rows = regions.measure(
+        seconds=arguments.seconds,
+        rounds=arguments.rounds,
+        writes=arguments.keys,
+        parent=arguments.dir,
+        report=lambda line: print(line, file=sys.stderr, flush=True),
+    )
+    made = regions.document(machine=where, settings=_kept(arguments), rows=rows)
+    print(report.aligned(regions.table(made)))
+    _keep(arguments.json, made)
+    return 0
+
+
 def redis_protocol(arguments: argparse.Namespace) -> int:
     """Print the rates of redis-benchmark on kvnode, beside those of kvclient and of Redis."""
     where = _machine(arguments.dir)
@@ -337,6 +354,7 @@ _DOES = {
     "feed": change_feed,
     "cache": hit_rates,
     "overload": under_overload,
+    "regions": between_regions,
     "resp": redis_protocol,
     "types": typed_keys,
     "page": draw,

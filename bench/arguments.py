@@ -95,6 +95,12 @@ def _add_resp(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_regions(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--keys", type=_positive, default=100_000, help="writes during the cut")
+    _add_resp(parser)
+    parser.set_defaults(rounds=5)
+
+
 def _add_isolation(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--baseline", metavar="PATH", help="the kvnode command of another version")
     _add_resp(parser)
@@ -374,6 +380,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "feed": ("measure the cost, throughput and delay of the change feed", _add_feed),
     "cache": ("compare the hit rate of eviction with that of Redis", _add_cache),
     "overload": ("measure puts on nodes with a CPU quota", _add_overload),
+    "regions": ("measure two regions, without and with a delay between them", _add_regions),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
     "page": ("generate a Markdown page with plots from result files", _add_page),

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bench import cas, data_types, growth, resp, scale, single, starting
+from bench import cas, data_types, growth, regions, resp, scale, single, starting
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.workload import WORKLOADS
@@ -211,6 +211,16 @@ def _redis_protocol(name: str, document: Document) -> tuple[list[str], list[Plot
     return [*lines, *_markdown_tables([resp.table(document)])], []
 
 
+def _regions(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "Two regions have three nodes each, and a relay delays the traffic between them. One\n"
+        "client has one request in flight, and values have 100 bytes. Catching up lasts from the\n"
+        "end of a cut until every node has every key, and is measured once for each delay.\n"
+    )
+    lines = [*_origin(name, document, "Regions"), about]
+    return [*lines, *_markdown_tables([regions.table(document)])], []
+
+
 def _data_types(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         "One Redis client sends each command and the one that it is compared with, in alternating\n"
@@ -238,6 +248,7 @@ _SECTIONS = {
     "single": _single,
     "cas": _compared_and_set,
     "resp": _redis_protocol,
+    "regions": _regions,
     "types": _data_types,
 }
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Repeats every measurement, and replaces the page, data and plots in this directory. It takes about
-# 15 minutes, and needs an otherwise idle machine.
+# 18 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
@@ -82,6 +82,7 @@ step cas-cassandra cas --systems kvnode,cassandra --seconds 3 "${short_cas[@]}"
 step resp resp "${short_resp[@]}"
 step many "${run[@]}" --workload put-many,get-many --in-flight 1 --rounds 5 "${short[@]}"
 step failover failover --systems kvnode,etcd,redis --rate 200 --seconds 14 --kill-after 2 --rounds 3 "${short_failover[@]}"
+step regions regions "${short_resp[@]}" "${few_keys[@]}"
 step start start --rounds 3 "${once[@]}"
 
 if ((${#missing[@]})); then

@@ -91,6 +91,7 @@ JOBS = (
         "tests/cluster/faults/test_liveness.py", "tests/unit/client/test_closing.py",
     )),
     Job("one-way cut", ("tests/cluster/faults/test_cut_off.py",)),
+    Job("region cut", ("tests/cluster/faults/test_region_cut.py",)),
     Job("listing", ("tests/cluster/faults/test_reading_all.py",)),
     Job("change feed", ("tests/cluster/faults/test_feed_consumers.py",)),
     Job("eviction", ("tests/cluster/faults/test_cache_eviction.py",)),

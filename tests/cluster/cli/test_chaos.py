@@ -13,8 +13,10 @@ from typing import Any
 
 import pytest
 
+from kvclient import KVError
 from kvclient.testing import Cluster, history
 from kvclient.testing.history import Recorder
+from kvclient.testing.nemesis import Nemesis
 from kvclient.testing.run import Outcome, judged, run
 from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
@@ -151,3 +153,16 @@ def test_chaos_rejects_a_directory_that_already_holds_a_cluster(tmp_path: Path) 
     printed, complaints = command.communicate(timeout=30)
     assert command.returncode == 1, printed
     assert complaints == f"kvnode: {tmp_path} already contains a cluster\n"
+
+
+def test_chaos_cuts_a_region_off_so_that_only_global_operations_fail() -> None:
+    with Cluster(regions={"eu": 1, "us": 1}) as cluster, cluster.client(timeout=60) as db:
+        fault = Fault(at_s=0, kind="cut-region", region="us")
+        nemesis = Nemesis(cluster, [], lambda event: None)
+        nemesis.begin(fault)
+        db.put("k", b"v")
+        with pytest.raises(KVError):
+            db.get("k", consistency="global", timeout=0.3)
+        nemesis.end(fault)
+        cluster.wait_linked()
+        assert db.get("k", consistency="global") == b"v"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from bench import __main__ as command
-from bench import failover, page, report, single
+from bench import failover, page, regions, report, single
 from bench.__main__ import main
 from tests.tooling.bench.results import MACHINE, a_loss
 from tests.unit.bench.builders import a_job, a_result
@@ -78,6 +78,17 @@ def test_single_operations_are_compared_with_the_put_of_the_same_client_and_roun
     document = single.document(machine=MACHINE, settings={}, rows=rows)
     text, _ = page.render([("single.json", document)])
     assert "| Client | incr | 4.00 | 3.00x | 1,100 | 100 |" in text
+
+
+def test_a_global_put_is_compared_with_the_round_trip_and_a_local_one_with_no_delay() -> None:
+    rows = [
+        {"figure": "local put p50, ms", "direct": [1, 2, 4], "delayed": [3, 6, 4]},
+        {"figure": "global put p50, ms", "direct": [2], "delayed": [88]},
+    ]
+    document = regions.document(machine=MACHINE, settings={}, rows=rows)
+    text, _ = page.render([("regions.json", document)])
+    assert "| local put p50, ms | 2.00 | 4.00 | 3.00x |" in text
+    assert "| global put p50, ms | 2.00 | 88.00 | 1.10 round trips |" in text
 
 
 def test_published_page_matches_its_result_files_and_plots() -> None:

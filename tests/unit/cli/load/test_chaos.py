@@ -12,7 +12,7 @@ from kvclient.testing import cluster as kit
 from kvclient.testing.files import KitError
 from kvclient.testing.history import History
 from kvclient.testing.run import Outcome, judged
-from kvclient.testing.schedule import Fault
+from kvclient.testing.schedule import Fault, render
 from kvnode.cli.argument_types import words
 from kvnode.cli.arguments import parse
 from kvnode.cli.commands import COMMANDS
@@ -211,3 +211,32 @@ def test_a_malformed_history_is_reported_in_one_line(
 ) -> None:
     assert main(["chaos", "--judge", written(tmp_path, [SOUND[1]])]) == 1
     assert capsys.readouterr().err == "kvnode: line 1: KeyError: 0\n"
+
+
+def test_regions_add_a_fault_that_a_schedule_file_can_repeat(tmp_path: Path) -> None:
+    flags = ("--regions", "eu=3,us=4", "--seconds", "900")
+    drawn = plan(*flags, "--seed", "7")
+    assert len(drawn.ids) == 7
+    assert {"cut-region eu", "cut-region us"} <= {*map(str, drawn.faults)}
+    file = tmp_path / "faults.jsonl"
+    file.write_text("\n".join(render(drawn.faults)))
+    assert plan(*flags, "--schedule", str(file)).faults == drawn.faults
+    with pytest.raises(KitError, match="unknown region 'us'"):
+        plan("--regions", "eu=3,ap=4", "--schedule", str(file))
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--regions eu=3", "two or more regions"),
+        ("--regions eu=3,us=3,eu=1", "two or more regions"),
+        ("--regions eu=3,us=0", "two or more regions"),
+        ("--regions eu=30,us=30", "at most 50 nodes"),
+        ("--regions eu=3,us=3 --faults add", "cannot be combined"),
+        ("--faults cut-region", "need --regions"),
+        ("--delay-ms 40", "need --regions"),
+    ],
+)
+def test_invalid_region_options_are_refused(flags: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        plan(*flags.split())
