@@ -67,7 +67,7 @@ def check_contents(space, rounds):
     last = sorted(f"{name}:{done}".encode() for name, done in rounds.items())
     total = b"%d" % sum(rounds.values())
     assert sorted(space.keys(prefix="key:")) == [b"key:" + each for each in last]
-    assert all(space.get_record(b"key:" + each).expires_ms for each in last)
+    assert all(row.expires_ms for row in space.rows(prefix="key:"))
     until(lambda: not any(space.get_many([f"brief:{name}" for name in WORKERS])), what="expiry")
     assert space.get("visits") == total
     assert [key for key, _ in space.collection("room").items()] == last

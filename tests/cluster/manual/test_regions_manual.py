@@ -8,11 +8,13 @@ from contextlib import closing
 
 import pytest
 
+from kvclient import Client
 from kvclient.testing.links import DetachedLinks
 from kvclient.testing.ports import Ports
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.examples import DOCS, blocks, run_python
-from tests.support.processes.nodes import KVNODE, environment
+from tests.support.processes.cluster_state import are_alone
+from tests.support.processes.nodes import KVNODE, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +43,9 @@ def test_a_region_is_cut_off_returns_is_lost_and_is_replaced(tmp_path):
             assert 'consistency = "local" and resolve = "newest"' in printed
             for line in lines:
                 command, _, comment = line.partition("# ")
+                if "--lost" in command:  # It is refused until the nodes have noticed the loss.
+                    with Client(f"127.0.0.1:{ports.numbers[0]}", timeout=60) as db:
+                        until(lambda: are_alone(db, "n1", "n2", "n3"), what="noticing the loss")
                 printed = run(*shlex.split(command)[1:], status=int(comment == "fails"))
                 if comment.startswith("prints "):
                     assert printed.strip() == comment.removeprefix("prints "), line
