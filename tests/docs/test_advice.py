@@ -27,6 +27,8 @@ SAFE = {
     "in cluster.toml, or choose another directory": "the directory that is there is not touched",
     "omit --base-port, or choose another directory": "the cluster that is there is not touched",
     "omit --config, or choose another directory": "the cluster that is there is not touched",
+    "omit --regions, or choose another directory": "the cluster that is there is not touched",
+    "{} is invalid, so remove it": "links.json holds only simulated delays and cuts",
     "to the existing nodes, run `kvnode remove {}`": "its copies go to others before it leaves",
     "or run `kvnode region remove {}`": "the other regions get its writes before it leaves",
     "only if its disk is permanently lost, run `kvnode remove {} --lost`": (

@@ -466,7 +466,14 @@ def test_up_uses_the_certificates_next_to_the_configuration(run, data, base_port
     (home / "cluster.toml").write_text(render(default_config(2, base_port)))
     assert run("certs", "--data", home)[0] == 0
     cluster = program._create_cluster(
-        SimpleNamespace(config=home / "cluster.toml", base_port=None, data=data, memory=False)
+        SimpleNamespace(
+            config=home / "cluster.toml",
+            base_port=None,
+            data=data,
+            memory=False,
+            regions=None,
+            delay_ms=None,
+        )
     )
     assert (cluster.certs / "n1.crt").samefile(home / "certs" / "n1.crt")
     assert run("certs", "--data", data, "--user", "ada")[0] == 0
