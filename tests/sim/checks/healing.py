@@ -73,7 +73,14 @@ def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
 def let_data_arrive(world: Cluster) -> None:
     """Run until all hints are delivered and all rebalancing is over."""
     wait_until(world, lambda: _describe_hints(world), "8-nothing-waits")
+    wait_until(world, lambda: _describe_regions(world), "8-nothing-waits")
     wait_until(world, lambda: misplaced(world), "10-only-owners-hold")
+
+
+def _describe_regions(world: Cluster) -> str:
+    """Describe the regions that are still joining or leaving, or return "" if there is none."""
+    changing = [each for each in world.topology.regions if each.state != "joined"]
+    return ", ".join(f"region {each.name} is {each.state}" for each in changing)
 
 
 def _let_repairs_end(world: Cluster) -> None:
