@@ -2,7 +2,8 @@
 
 A caller that supplies a write id gets one attempt and its raw verdict. For any other caller, the
 node follows the client's rules of kvproto.conditional, so that only WON and FAILED are returned,
-and UNSUITABLE for a raw request.
+and UNSUITABLE for a raw request. The executor submits the first attempt together with the rest of
+its batch, and only a call that this attempt does not end needs a task.
 
 Invariants:
 - Only the first attempt under a write id is marked as such, and it is submitted once.
@@ -17,7 +18,15 @@ import os
 from collections.abc import Callable
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.messages import ClientWrite, ErrorCode, Failure, Instant, Outcome, PutResult
+from kvnode.core.messages import (
+    ClientWrite,
+    ErrorCode,
+    Failure,
+    Instant,
+    Outcome,
+    PutResult,
+    Result,
+)
 from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller, ConditionalCall, Decision, UnresolvedWrite
@@ -31,8 +40,37 @@ _OUTRUN = "other writes to the key kept overtaking this one: try again"
 _FORGOTTEN = "the key's receipts no longer show whether it was applied"
 
 
+def first_attempt(call: ConditionalCall) -> Conditional:
+    """Return the operation with which a call begins."""
+    if call.write_id is None and call.request.action is not Action.READ:
+        return Conditional.of(call.request._replace(is_first=True))
+    return Conditional.of(call.request)
+
+
+def decision_in(result: Result) -> Decision | Failure:
+    """Decode the core's result of an attempt."""
+    if isinstance(result, Failure):
+        return result
+    assert isinstance(result, PutResult)
+    try:
+        return Decision(*decode_result(result.number), result.context)
+    except MalformedConditional as exc:  # The result came from another node.
+        return Failure(result.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, str(exc), 0, ())
+
+
+def final_decision(call: ConditionalCall, first: Decision | Failure) -> Decision | None:
+    """Return a call's response if a first attempt has decided it, and otherwise None."""
+    if isinstance(first, Failure):
+        return None
+    if call.write_id is not None:
+        return first
+    if first.verdict is Verdict.UNRECORDED:
+        return first._replace(verdict=Verdict.FAILED)  # There was no other attempt.
+    return None if first.verdict is Verdict.FORGOTTEN else first
+
+
 class ConditionalRunner:
-    """Sends the attempts of conditional calls.
+    """Sends the further attempts of conditional calls.
 
     Args:
         submitter: Passes an attempt to the core.
@@ -54,19 +92,19 @@ class ConditionalRunner:
         self._now_us = now_us
         self._why_closed = why_closed
 
-    async def run(
-        self, call: ConditionalCall, write: ClientWrite, caller: Caller
+    async def finish(
+        self, call: ConditionalCall, write: ClientWrite, caller: Caller, first: Decision | Failure
     ) -> Decision | Failure:
-        """Run a call, whose validated form is `write`."""
+        """Finish a call whose first attempt, `write`, has had the result `first`."""
         if call.request.action is Action.READ:
-            return await self._read(write, caller)
+            return await self._read(write, caller, first)
         if call.write_id is None:
-            return await self._write(write, caller)
-        result = await self._attempt(write, caller)
-        return _unresolved(write, result) if _is_uncertain(result) else result
+            return await self._write(call, write, caller, first)
+        return _unresolved(write, first) if _is_uncertain(first) else first
 
-    async def _read(self, write: ClientWrite, caller: Caller) -> Decision | Failure:
-        result = await self._attempt(write, caller)
+    async def _read(
+        self, write: ClientWrite, caller: Caller, result: Decision | Failure
+    ) -> Decision | Failure:
         if _is_uncertain(result):
             result = await self._retry(write, caller, result)
         if isinstance(result, Decision):
@@ -74,17 +112,18 @@ class ConditionalRunner:
         code = ErrorCode.UNAVAILABLE if result.code is ErrorCode.UNCERTAIN else result.code
         return result._replace(code=code, outcome=Outcome.NONE)
 
-    async def _write(self, write: ClientWrite, caller: Caller) -> Decision | Failure:
-        for _ in range(_ATTEMPTS_MAX):
-            result = await self._attempt(_marked(write, is_first=True), caller)
+    async def _write(
+        self, call: ConditionalCall, write: ClientWrite, caller: Caller, result: Decision | Failure
+    ) -> Decision | Failure:
+        for number in range(_ATTEMPTS_MAX):
+            if number:
+                result = await self._attempt(write, caller)
             if isinstance(result, Failure):
                 return (
                     await self._resolve(write, caller, result) if _is_uncertain(result) else result
                 )
-            if result.verdict is Verdict.UNRECORDED:
-                return result._replace(verdict=Verdict.FAILED)  # There was no other attempt.
-            if result.verdict is not Verdict.FORGOTTEN:
-                return result
+            if (decision := final_decision(call, result)) is not None:
+                return decision
             timestamp = max(self._new_timestamp(), result.version + 1)
             write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
         return rejection(write, ErrorCode.UNAVAILABLE, _OUTRUN)
@@ -93,7 +132,7 @@ class ConditionalRunner:
         self, write: ClientWrite, caller: Caller, first: Failure
     ) -> Decision | Failure:
         """Find out whether a write took effect, after its first attempt ended as uncertain."""
-        result = await self._retry(_marked(write, is_first=False), caller, first)
+        result = await self._retry(_as_retry(write), caller, first)
         if isinstance(result, Decision) and result.verdict in (Verdict.WON, Verdict.FAILED):
             return result
         if result is not first:
@@ -117,24 +156,16 @@ class ConditionalRunner:
         return result
 
     async def _attempt(self, write: ClientWrite, caller: Caller) -> Decision | Failure:
-        result = await self._submitter.run(write, caller)
-        if isinstance(result, Failure):
-            return result
-        assert isinstance(result, PutResult)
-        try:
-            return Decision(*decode_result(result.number), result.context)
-        except MalformedConditional as exc:  # The result came from another node.
-            return Failure(write.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, str(exc), 0, ())
+        return decision_in(await self._submitter.run(write, caller))
 
 
 def _is_uncertain(result: Decision | Failure) -> bool:
     return isinstance(result, Failure) and result.outcome is Outcome.UNCERTAIN
 
 
-def _marked(write: ClientWrite, *, is_first: bool) -> ClientWrite:
-    """Return a write as a first attempt, or as a retry."""
+def _as_retry(write: ClientWrite) -> ClientWrite:
     assert isinstance(write.operation, Conditional)
-    request = write.operation.request._replace(is_first=is_first)
+    request = write.operation.request._replace(is_first=False)
     return write._replace(operation=Conditional.of(request))
 
 

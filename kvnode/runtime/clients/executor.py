@@ -26,13 +26,17 @@ from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import ClientWrite, ErrorCode, Failure, GetResult, Outcome, PutResult
 from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
-from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Put
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.batches import BatchHost, Op, PendingBatch, Submitter
-from kvnode.runtime.clients.conditional_calls import ConditionalRunner
+from kvnode.runtime.clients.conditional_calls import (
+    ConditionalRunner,
+    decision_in,
+    final_decision,
+    first_attempt,
+)
 from kvnode.runtime.clients.increments import IncrementCombiner
 from kvnode.runtime.clients.requests import (
     Caller,
@@ -66,12 +70,12 @@ class Executor:
     def __init__(
         self, host: BatchHost, validator: Validator, clock: HybridClock, tracing: Tracing
     ) -> None:
-        self._fail = host.fail
+        self.fail = host.fail
         self.validator = validator
         self.clock = clock
         self.submitter = Submitter(host, tracing)
         self._increments = IncrementCombiner(self.submitter, clock, wall_ms)
-        self._conditionals = ConditionalRunner(
+        self.conditionals = ConditionalRunner(
             self.submitter,
             new_timestamp=lambda: clock.tick(wall_ms()),
             now_us=validator.now_us,
@@ -147,10 +151,6 @@ class Executor:
                 plain.append(op)
             elif type(op.operation) is Increment:
                 increments.append(op)
-            elif type(call := requests[position]) is ConditionalCall:
-                task = asyncio.create_task(self._conditionals.run(call, op, caller))
-                task.add_done_callback(partial(self._on_decided, on_response, position))
-                execution.running.append(task)
             else:
                 plain.append(op)
         if increments:
@@ -158,15 +158,6 @@ class Executor:
         if plain:
             execution.submit(plain)
         return execution
-
-    def _on_decided(
-        self, on_response: OnResponse, position: int, task: asyncio.Task[Decision | Failure]
-    ) -> None:
-        try:
-            if not task.cancelled():
-                on_response(position, task.result())
-        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
-            self._fail(exc)
 
     def _prepare(self, op_id: int, request: Request, timeout_ms: int) -> Op | Failure:
         """Return the core's operation for a request, or the reason why it must not run."""
@@ -258,12 +249,33 @@ class Execution:
             position = result.id - 1
             if type(result) is GetResult:
                 self._on_response(position, result)
+            elif type(call := self._requests[position]) is ConditionalCall:
+                self._on_first_attempt(position, call, decision_in(result))
             elif type(result) is PutResult and result.newer and self._restamps(position, result):
                 repeats.append(self._restamp(position, result))
             else:
                 self._on_response(position, self._response(position, result))
         if repeats and not self.is_cancelled:
             self.submit(repeats)
+
+    def _on_first_attempt(
+        self, position: int, call: ConditionalCall, result: Decision | Failure
+    ) -> None:
+        if (decision := final_decision(call, result)) is not None:
+            self._on_response(position, decision)
+            return
+        write, runner = self._ops[position], self._executor.conditionals
+        assert isinstance(write, ClientWrite)
+        task = asyncio.create_task(runner.finish(call, write, self.caller, result))
+        task.add_done_callback(partial(self._on_finished, position))
+        self.running.append(task)
+
+    def _on_finished(self, position: int, task: asyncio.Task[Decision | Failure]) -> None:
+        try:
+            if not task.cancelled():
+                self._on_response(position, task.result())
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._executor.fail(exc)
 
     def _response(self, position: int, result: PutResult | ListResult | Failure) -> Response:
         op = self._ops[position]
@@ -311,7 +323,7 @@ def _as_write(call: ConditionalCall) -> Write:
     if call.request.is_first and call.write_id is None:
         raise InvalidOperation("is_first requires a write_id and a timestamp")
     return Write(
-        call.keyspace, call.key, Conditional.of(call.request), call.collection,
+        call.keyspace, call.key, first_attempt(call), call.collection,
         write_id=call.write_id, timestamp=call.timestamp, generation=call.generation,
     )  # fmt: skip
 

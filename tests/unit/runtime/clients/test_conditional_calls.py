@@ -118,7 +118,7 @@ def test_a_read_is_retried_and_is_never_uncertain():
 
 
 def test_conditional_calls_can_share_a_batch_with_other_requests():
-    host = ScriptedHost(PutResult(0, b"", (1,), 0), verdict(Verdict.WON))
+    host = ScriptedHost(verdict(Verdict.WON), PutResult(0, b"", (1,), 0))
     decided, written = host.execute(CALL, Write("", b"other", Put(b"v")))
     assert (decided.verdict, written.acked) == (Verdict.WON, (1,))
 
