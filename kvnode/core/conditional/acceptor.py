@@ -21,10 +21,11 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
     Status,
+    WriteKind,
 )
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.paxos_note import Ballot, ballot_of, split_ballot
-from kvnode.core.versions.record import DamagedRecord, Encoded
+from kvnode.core.versions.paxos_note import Ballot, ballot_in, ballot_of, is_proposal, split_ballot
+from kvnode.core.versions.record import DamagedRecord, Encoded, only_extension, verify
 from kvnode.core.versions.types.table import is_convergent
 
 _NOTHING = Encoded(b"")
@@ -69,21 +70,31 @@ class KeyAcceptor:
         """
         replica = self._replica
         try:
-            versions = replica.decoded(request.key, request.record).versions
-            (proposal,) = (one for one in versions if not is_convergent(one))
+            ballot = self._ballot_in(request)
         except (DamagedRecord, ValueError):
             replica.alarms.append("refused a malformed conditional write from another node")
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
         if not self.eligibility.can_accept():
             return ReplicaWriteReply(request.id, Status.UNPROVEN, _NOTHING)
-        partition, ballot = replica.trees.partition_of(request.key), ballot_of(proposal)
+        partition = replica.trees.partition_of(request.key)
         if not self._may_grant(partition, ballot):
             return ReplicaWriteReply(request.id, Status.REFUSED_BALLOT, _NOTHING)
-        status = replica.on_write(request, now).status
+        is_stored = now <= request.deadline_us and replica.accept_without_decoding(
+            request, WriteKind.PROPOSAL
+        )
+        status = Status.DONE if is_stored else replica.on_write(request, now).status
         if status is Status.DONE:
-            # Storing a proposal raises the promise, but a plain write may have superseded this one.
             replica.marks.raise_promise(partition, ballot, replica.turn)
         return ReplicaWriteReply(request.id, status, _NOTHING)
+
+    def _ballot_in(self, request: ReplicaWrite) -> Ballot:
+        """Return the ballot of an ACCEPT. Only one that carries a remnant must be decoded."""
+        verify(request.key, request.record)
+        if (extension := only_extension(request.record)) and is_proposal(extension):
+            return ballot_in(extension)
+        versions = self._replica.decoded(request.key, request.record).versions
+        (proposal,) = (one for one in versions if not is_convergent(one))
+        return ballot_of(proposal)
 
     def _may_grant(self, partition: Partition, ballot: Ballot) -> bool:
         replica = self._replica

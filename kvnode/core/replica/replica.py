@@ -546,14 +546,14 @@ class Replica(RecordStore):
             return False
         return not (self._dropped and self.is_dropped(key))
 
-    def accept_without_decoding(self, request: ReplicaWrite) -> bool:
+    def accept_without_decoding(self, request: ReplicaWrite, kind: WriteKind = _WRITE) -> bool:
         """Store a peer's write on the fast path, if the write supersedes the whole local record.
 
         The result equals that of `_merge`. For any other write, nothing is changed and the result
-        is False.
+        is False. `kind` is WRITE, or PROPOSAL if the caller checks and promises the ballot.
         """
         key = request.key
-        if request.kind or request.version or not self._may_skip_decoding(key):
+        if request.kind != kind or request.version or not self._may_skip_decoding(key):
             return False
         arguments = (key, self._records[key], request.record, self.number, CONTEXT_ENTRIES_MAX)
         change: EncodedChange | None = (
@@ -565,7 +565,8 @@ class Replica(RecordStore):
             return False
         if not self.node_clock.add_new(self._partition(key), _new(Dot, change[1:3])):
             return False
-        self._commit_encoded(key, change)
+        # A proposal gets no vote, so it is stored as it was sent. No fingerprint covers votes.
+        self._commit_encoded(key, (request.record, *change[1:]) if kind else change)
         return True
 
     def _commit_encoded(self, key: StorageKey, change: EncodedChange) -> None:

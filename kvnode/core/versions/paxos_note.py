@@ -58,8 +58,12 @@ def is_proposal(extension: bytes) -> bool:
 
 def ballot_of(version: Version) -> Ballot:
     """Return the ballot under which a version was proposed, or NO_BALLOT for a plain write."""
-    extension = version.extension
-    return Ballot(extension[1 : 1 + BALLOT_BYTES]) if extension[:1] == _TAG else NO_BALLOT
+    return ballot_in(version.extension) if version.extension[:1] == _TAG else NO_BALLOT
+
+
+def ballot_in(extension: bytes) -> Ballot:
+    """Return the ballot in a proposal's `extension` field."""
+    return Ballot(extension[1 : 1 + BALLOT_BYTES])
 
 
 def paxos_note_of(extension: bytes) -> PaxosNote:
