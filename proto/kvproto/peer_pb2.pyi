@@ -402,10 +402,13 @@ class HomeRequest(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     procedure: _builtins.str
     keyspace: _builtins.str
     generation: _builtins.int
     key: _builtins.bytes
+    region: _builtins.str
+    """The caller's, if there are several."""
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -416,10 +419,11 @@ class HomeRequest(_message.Message):
         generation: _builtins.int = ...,
         key: _builtins.bytes = ...,
         arguments: _abc.Iterable[_builtins.bytes] | None = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "procedure", b"procedure"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "procedure", b"procedure", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,7 +30,7 @@ from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.apply import Attempt, apply_batch
 from kvnode.core.conditional.failures import failure_of
 from kvnode.core.conditional.queues import Environment, KeyQueues, Reason
-from kvnode.core.conditional.quorums import quorums_of
+from kvnode.core.conditional.quorums import callers_quorums, quorums_of
 from kvnode.core.conditional.register import (
     current_version,
     propose,
@@ -247,6 +247,15 @@ class KeyProposer:
             self._quorums[partition, keyspace.name] = found
         return found
 
+    def _include_callers(self, round_: Round, nodes: Sequence[NodeNumber]) -> None:
+        """Make the phase that begins wait for its callers' regions too, among these replicas."""
+        topology = self._replica.topology
+        keyspace = topology.stored(keyspace_of(round_.key))
+        assert keyspace is not None
+        scopes = [call.write.scope for call in round_.calls[: round_.size]]
+        usable = [node for node in self._healthy(nodes) if node not in round_.excused]
+        round_.regional = callers_quorums(topology, round_.partition, keyspace, scopes, usable)
+
     # ---- PREPARE -------------------------------------------------------------------------
 
     def _prepare(self, round_: Round, *, asks_all: bool) -> None:
@@ -255,6 +264,9 @@ class KeyProposer:
         self.queues.enter(round_, Phase.PREPARE, _timeout_us(round_))
         nodes, size = round_.quorums[0]
         near = self._env.nearest(nodes)
+        if self._replica.topology.is_multi_region:
+            self._include_callers(round_, nodes)
+            asks_all = asks_all or not round_.is_met_by(near[:size])
         self._send_prepares(round_, near if asks_all else near[:size])
 
     def _send_prepares(self, round_: Round, nodes: Sequence[NodeNumber]) -> None:
@@ -422,6 +434,8 @@ class KeyProposer:
         self.queues.enter(round_, Phase.ACCEPT, _timeout_us(round_))
         holders = [*dict.fromkeys(node for quorum in round_.quorums for node in quorum.nodes)]
         round_.pending = dict.fromkeys(env.nearest(holders))
+        if replica.topology.is_multi_region:
+            self._include_callers(round_, holders)
         request = ReplicaWrite(round_.id, round_.key, encoded, round_.due_at, WriteKind.PROPOSAL, 0)
         for node in round_.pending:
             if node == replica.number:
@@ -466,7 +480,7 @@ class KeyProposer:
 
     def _end_batch(self, round_: Round) -> None:
         del round_.calls[: round_.size]
-        round_.failures, round_.results = 0, []
+        round_.failures, round_.results, round_.excused = 0, [], ()
         if round_.calls:
             self.queues.start_soon(round_)
         else:
@@ -522,6 +536,8 @@ class KeyProposer:
     def _retry(self, round_: Round) -> None:
         """Start the round again: at once after the first failure, and then after a backoff."""
         self.stats.retries += 1
+        if round_.regional:
+            round_.excuse_failed(self._env.now)
         round_.failures += 1
         if round_.failures == 1:
             self.queues.start_soon(round_)

@@ -95,7 +95,7 @@ class KeyQueues:
         self.rounds.pop(round_.id, None)
         round_.id, round_.phase = self._env.take_id(), phase
         round_.due_at = Instant(self._env.now + duration_us)
-        round_.pending, round_.granted, round_.closed = {}, {}, NO_BALLOT
+        round_.pending, round_.granted, round_.closed, round_.regional = {}, {}, NO_BALLOT, ()
         if phase is not Phase.WAITING:
             round_.refused = {}
         self.rounds[round_.id] = round_

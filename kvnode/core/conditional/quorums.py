@@ -10,8 +10,10 @@ keyspace's n, r or w changes, ACCEPT needs a quorum of both the old and the new 
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
+
 from kvnode.core.keys import Partition
-from kvnode.core.ring.quorums import Quorum, Scope, quorums
+from kvnode.core.ring.quorums import Quorum, Scope, quorums, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, ReplicationSettings, Topology
 from kvnode.core.ring.types import PreferenceList
 
@@ -24,6 +26,26 @@ def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> 
     lists = [topology.owner_numbers[partition], *([transfer.owners] if transfer else ())]
     settings = [keyspace.numbers, *([keyspace.other] if keyspace.other else ())]
     return tuple(_quorum(topology, nodes, numbers) for nodes in lists for numbers in settings)
+
+
+def callers_quorums(
+    topology: Topology,
+    partition: Partition,
+    keyspace: Keyspace,
+    scopes: Iterable[Scope | None],
+    usable: Container[int],
+) -> tuple[Quorum, ...]:
+    """Return the quorums of the callers' plain requests, as far as `usable` replicas can meet them.
+
+    A round that also waits for these sees its callers' `local` writes, and their `local` reads see
+    its result. Paxos does not need them, so a region without a majority never stops a round.
+    """
+    found = [
+        quorum
+        for scope in dict.fromkeys(filter(None, scopes))
+        for quorum in write_quorums(topology, partition, keyspace, scope._replace(needed=0))
+    ]
+    return tuple([each for each in dict.fromkeys(found) if each.count(usable) >= each.needed])
 
 
 def _quorum(topology: Topology, preference: PreferenceList, numbers: ReplicationSettings) -> Quorum:

@@ -71,6 +71,10 @@ class Round:
     ballot: Ballot = NO_BALLOT
     quorums: tuple[Quorum, ...] = ()
     """The quorums for ACCEPT. The first is the quorum for PREPARE."""
+    regional: tuple[Quorum, ...] = ()
+    """The further quorums that the current phase waits for (`callers_quorums`)."""
+    excused: tuple[NodeNumber, ...] = ()
+    """The replicas that have failed this batch, and on which `regional` must not depend."""
     pending: dict[NodeNumber, None] = field(default_factory=dict)
     """The replicas that were sent this phase's request and have not replied."""
     granted: dict[NodeNumber, Encoded] = field(default_factory=dict)
@@ -91,7 +95,7 @@ class Round:
     @property
     def needed(self) -> tuple[Quorum, ...]:
         """The quorums that the current phase must reach."""
-        return self.quorums[:1] if self.phase is Phase.PREPARE else self.quorums
+        return (self.quorums[:1] if self.phase is Phase.PREPARE else self.quorums) + self.regional
 
     @property
     def is_raw(self) -> bool:
@@ -109,6 +113,12 @@ class Round:
     def is_met_by(self, nodes: dict[NodeNumber, Encoded] | list[NodeNumber]) -> bool:
         """Return whether these replicas include every quorum that the current phase needs."""
         return all(quorum.count(nodes) >= quorum.needed for quorum in self.needed)
+
+    def excuse_failed(self, now: Instant) -> None:
+        """Excuse the replicas that cannot take part, or that have let a repeated round time out."""
+        unable = [node for node, why in self.refused.items() if why is not Status.REFUSED_BALLOT]
+        silent = self.pending if self.failures and now >= self.due_at else ()
+        self.excused = tuple(dict.fromkeys((*self.excused, *unable, *silent)))
 
     def drop_answered(self) -> None:
         """Remove the operations that have timed out.

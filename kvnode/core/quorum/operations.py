@@ -286,7 +286,7 @@ class Operations:
             (owners, r), *regions = read_quorums(topology, partition, keyspace, scope)
             holders = topology.holders(partition, keyspace.copies)
             if owners != topology.current_replicas(partition, keyspace.n):
-                holders = tuple(self.within(scope.region, holders))
+                holders = tuple([x for name in scope.regions for x in self.within(name, holders)])
             route = ReadRoute(topology, keyspace, owners, r, regions, holders)
             self._read_routes[name] = route
         return route

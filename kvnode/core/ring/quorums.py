@@ -32,10 +32,21 @@ class Scope(NamedTuple):
     """A request's region and level, which no forward or retry changes."""
 
     region: str
+    """A name, or the result of `on_behalf_of`."""
     level: Consistency | None = None
     """None stands for the keyspace's level, and follows a change of it."""
     needed: int = 0
     """An explicit r or w, which counts within the level's replicas, or 0 for the default."""
+
+    @property
+    def regions(self) -> list[str]:
+        """The regions whose majorities a `local` request needs, beginning with its caller's."""
+        return self.region.split(",", 1)
+
+
+def on_behalf_of(caller: str, own: str) -> str:
+    """Return the `Scope.region` of the requests that one region makes for a caller in another."""
+    return f"{caller},{own}"
 
 
 def quorums(
@@ -51,10 +62,16 @@ def quorums(
     if scope.level is Consistency.GLOBAL or not topology.is_multi_region:
         return (Quorum(nodes, scope.needed or global_needed),)
     regional = region_quorums(topology, nodes)
-    own = topology.region(scope.region)
-    if scope.level is Consistency.LOCAL and own and own.state is RegionState.JOINED:
-        local = regional[own.name]
-        return (Quorum(local.nodes, scope.needed or local.needed),)
+    own = {name: topology.region(name) for name in scope.regions}
+    are_joined = all(each and each.state is RegionState.JOINED for each in own.values())
+    if scope.level is Consistency.LOCAL and are_joined:
+        local = [
+            Quorum(regional[name].nodes, scope.needed or regional[name].needed) for name in own
+        ]
+        if len(local) == 1:
+            return (local[0],)
+        both = tuple([node for node in nodes if topology.region_of.get(node) in own])
+        return (Quorum(both, sum(each.needed for each in local)), *local)
     total = sum(each.needed for each in regional.values())
     return (Quorum(nodes, max(global_needed, total)), *regional.values())
 

@@ -21,7 +21,6 @@ from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import (
     Caller,
-    ConditionalCall,
     Read,
     Request,
     Response,
@@ -75,9 +74,9 @@ class _Batch:
 
 def _in_scope(request: Request, caller: Caller) -> Request:
     """Return a request with its caller's level and region, unless it needs a certain level."""
-    if isinstance(request, ConditionalCall) or request.consistency:
+    if request.consistency:
         return request
-    return request._replace(consistency=caller.consistency, region=caller.region)
+    return request._replace(consistency=caller.consistency, region=request.region or caller.region)
 
 
 class Driver:

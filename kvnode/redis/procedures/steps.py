@@ -130,11 +130,17 @@ def sleep(seconds: float) -> Steps[None]:
     return wait(asyncio.sleep(seconds))
 
 
-def as_node(command: Steps[T]) -> Steps[T]:
-    """Run a generator's requests with all permissions, and return its result."""
+def as_node(command: Steps[T], region: str = "") -> Steps[T]:
+    """Run a generator's requests with all permissions, and return its result.
+
+    If `region` is given, it becomes that of every request.
+    """
     try:
         step = next(command)
         while True:
+            if region and isinstance(step, list | AsNode):
+                requests = step if isinstance(step, list) else step.requests
+                step = [each._replace(region=region) for each in requests]
             step = yield from _pass_on(
                 AsNode(step) if step and type(step) is list else step, command
             )

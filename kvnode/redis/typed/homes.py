@@ -1,6 +1,7 @@
 """Runs a procedure at a key's *home*, which is its first healthy replica.
 
-With several regions, the replicas in the keyspace's home region come first.
+With several regions, the replicas in the keyspace's home region come first. A procedure for a
+caller in another region reads and writes in both, because the caller's other commands use its own.
 
 A home keeps what makes a queue fast, such as its length and where its first item is. That memory
 only saves time, so two homes at once are safe.
@@ -22,6 +23,8 @@ from google.protobuf.message import DecodeError
 from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages import ErrorCode
+from kvnode.core.ring.quorums import on_behalf_of
+from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Topology
 from kvnode.redis.procedures.steps import Steps, as_node
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
@@ -113,6 +116,7 @@ def call_home(
     _require_support(host)
     replicas = replicas_of(host.node.topology, session.keyspace, key)
     generation, request = _generation(host, session.keyspace), b""
+    region = session.scope().regions[0] if host.node.topology.is_multi_region else ""
     silent = ""  # The first home that may have run the procedure without responding.
     error = CommandError("no replica of the key is reachable", "NOREPLICAS")
     try:
@@ -121,8 +125,10 @@ def call_home(
                 if host.why_closed():
                     continue
                 _require_generation(host, session.keyspace, generation)
-                return (yield from _run(host, registered, session.keyspace, key, arguments))
-            request = request or _request(session.keyspace, generation, key, procedure, arguments)
+                return (yield from _run(host, registered, session.keyspace, key, arguments, region))
+            request = request or _request(
+                session.keyspace, generation, key, procedure, arguments, region
+            )
             if (data := (yield from host.neighbours.call(node, request, CALL_TIMEOUT_S))) is None:
                 continue
             response = _parse_response(data)
@@ -193,11 +199,12 @@ def _name_of(host: Host, node: int) -> str:
 
 
 def _request(
-    keyspace: str, generation: int, key: bytes, procedure: Procedure, arguments: list[bytes]
-) -> bytes:
+    keyspace: str, generation: int, key: bytes, procedure: Procedure, arguments: list[bytes],
+    region: str = "",
+) -> bytes:  # fmt: skip
     request = HomeRequest(
         procedure=procedure.__name__, keyspace=keyspace, generation=generation, key=key,
-        arguments=arguments,
+        arguments=arguments, region=region,
     ).SerializeToString()  # fmt: skip
     if len(request) > CALL_BYTES_MAX:
         raise CommandError(f"the arguments must be at most {CALL_BYTES_MAX:,} bytes in total")
@@ -259,7 +266,9 @@ def _serve(
     load.size += size
     try:
         arguments, response = list(request.arguments), HomeResponse()
-        reply = yield from _run(host, registered, request.keyspace, request.key, arguments)
+        reply = yield from _run(
+            host, registered, request.keyspace, request.key, arguments, request.region
+        )
         _encode(reply, response.value)
         data = response.SerializeToString()
     except CommandError as error:
@@ -277,9 +286,13 @@ def _serve(
 
 
 def _run(
-    host: Host, procedure: Registered, keyspace: str, key: bytes, arguments: list[bytes]
-) -> Steps[Reply]:
-    return as_node(procedure.run(node_session(host, keyspace), key, arguments))
+    host: Host, procedure: Registered, keyspace: str, key: bytes, arguments: list[bytes],
+    region: str = "",
+) -> Steps[Reply]:  # fmt: skip
+    session = node_session(host, keyspace)
+    if region and region != (own := node_scope(host.node.topology, host.node.number).region):
+        session.become(session.caller._replace(region=on_behalf_of(region, own)))
+    return as_node(procedure.run(session, key, arguments), session.caller.region)
 
 
 def _generation(host: Host, keyspace: str) -> int:

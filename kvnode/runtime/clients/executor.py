@@ -325,6 +325,7 @@ def _as_write(call: ConditionalCall) -> Write:
     return Write(
         call.keyspace, call.key, first_attempt(call), call.collection,
         write_id=call.write_id, timestamp=call.timestamp, generation=call.generation,
+        consistency=call.consistency, region=call.region,
     )  # fmt: skip
 
 

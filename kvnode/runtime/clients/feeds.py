@@ -160,7 +160,7 @@ class FeedService:
             snapshot=request.snapshot,
             limit=min(request.limit or PAGE_CHANGES, PAGE_CHANGES),
             wait_us=wait_us,
-            region=scope.region if scope else "",
+            region=scope.regions[0] if scope else "",
         )
 
 

@@ -91,6 +91,9 @@ class ConditionalCall(NamedTuple):
     """
     generation: int = 0
     """As in `Write`."""
+    consistency: str = ""
+    region: str = ""
+    """Those of the caller's plain reads and writes. Paxos needs a global majority in any case."""
 
 
 class Decision(NamedTuple):

@@ -116,10 +116,11 @@ class Validator:
             raise InvalidOperation(
                 f"consistency must be local, global or each, got {consistency[:32]!r}"
             )
-        if region and region not in topology.region_of.values():
+        scope = _new(Scope, (region or self.region, _LEVELS[consistency], needed))
+        known = topology.region_of.values()
+        if region and region not in known and not {*scope.regions} <= {*known}:
             # The client may retry, because either its topology or this node's may be outdated.
             raise InvalidOperation(f"region {region[:64]!r} has no nodes", ErrorCode.UNAVAILABLE)
-        scope = _new(Scope, (region or self.region, _LEVELS[consistency], needed))
         if (consistency or needed) and topology.is_multi_region:
             _check_level(topology, keyspace, scope)
         return scope
@@ -203,7 +204,6 @@ class Validator:
             raise InvalidOperation(f"w must be 1 to {keyspace.n}, got {w}")
         if type(operation) is Conditional:
             check_conditional(operation.request, stored_key, value_bytes=self._limits.value_bytes)
-            scope = None  # Paxos always needs a global majority.
         elif (size := len(operation.value)) > (limit := self._limits.value_bytes):
             raise InvalidOperation(f"value must be at most {limit:,} bytes, got {size:,}")
         if len(write_id) != WRITE_ID_BYTES or not timestamp:

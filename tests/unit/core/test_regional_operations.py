@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -11,12 +12,14 @@ from kvnode.core.eviction.leaders import Leaders
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.key_ranges import keys_of
 from kvnode.core.latches.quorums import choose_quorum
-from kvnode.core.messages import ErrorCode, Failure, PutResult
-from kvnode.core.ring.quorums import Scope
+from kvnode.core.messages import ErrorCode, Failure, PutResult, ReplicaWrite
+from kvnode.core.ring.ballots import Ballot
+from kvnode.core.ring.quorums import Scope, on_behalf_of
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.put import Put
 from kvproto.conditional import Action, Condition, Verdict
-from tests.support.core.cluster import Cluster
+from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import attempt, call, result_of, stats
 from tests.support.core.feed import Consumer, key, values
 from tests.support.core.increments import WRITER
@@ -85,6 +88,73 @@ def test_only_the_side_with_a_global_majority_wins_a_put_if():
     assert call(cluster, Action.PUT, Condition.ABSENT, value=b"us", to=4).verdict is Verdict.WON
     cluster.heal()
     assert call(cluster, Action.READ, to=1).value == b"us"
+
+
+def test_the_next_replica_at_home_and_then_another_region_propose_for_one_that_is_down():
+    cluster = cluster_of(THREE, home="us")
+    for number in (*cluster.replicas(KEY, "us"), cluster.replicas(KEY, "eu")[0]):
+        assert call(cluster, Action.PUT, value=b"v", to=7).verdict is Verdict.WON
+        assert [each for each in cluster.running if stats(cluster, each).accepts] == [number]
+        cluster.stop(number)
+
+
+def start_call(cluster, scope, *arguments, **fields):
+    """Send a conditional call straight to its proposer, as kvclient does."""
+    write = attempt(cluster, *arguments, **fields)._replace(scope=scope)
+    cluster.run(write, to=cluster.replicas(KEY, "eu")[0])
+    return write
+
+
+@pytest.mark.parametrize(
+    ("replicas", "region", "slow"), [(None, "us", (5, 6)), (THREE, "ap", (7,))]
+)
+class TestCallerOutsideTheHomeRegion:
+    def test_a_put_if_ends_only_when_a_local_get_finds_it(self, replicas, region, slow):
+        cluster = cluster_of(replicas)
+        cluster.hold(lambda _, to, message: to in slow and isinstance(message, ReplicaWrite))
+        write = start_call(cluster, Scope(region), Action.PUT, Condition.ABSENT, value=b"v")
+        assert write.id not in cluster.results
+        cluster.release()
+        assert result_of(cluster, write).verdict is Verdict.WON
+        assert cluster.get(KEY, scope=Scope(region), to=slow[0]).value == b"v"
+
+    def test_a_conditional_call_sees_a_local_put(self, replicas, region, slow):
+        cluster = cluster_of(replicas)
+        for value in (b"with a new ballot", b"with the same ballot"):
+            cluster.drops = lambda _, to, __: to not in slow
+            cluster.put(KEY, value, scope=Scope(region), to=slow[0])
+            cluster.drops = nothing
+            assert (
+                result_of(cluster, start_call(cluster, Scope(region), Action.READ)).value == value
+            )
+
+    @pytest.mark.parametrize("fault", ["down", "wiped", "stalled"])
+    def test_a_global_majority_suffices_if_the_region_fails(self, replicas, region, slow, fault):
+        cluster = cluster_of(replicas)
+        cluster.hold(lambda _, __, message: isinstance(message, Ballot))
+        wipe = partial(cluster.restart, is_wiped=True)
+        for number in slow:
+            {"down": cluster.stop, "wiped": wipe, "stalled": cluster.hold_sync}[fault](number)
+        write = start_call(cluster, Scope(region), Action.PUT, Condition.ABSENT, value=b"v")
+        cluster.advance(1.7 if fault == "stalled" else 0.1)
+        assert result_of(cluster, write).verdict is Verdict.WON
+
+    def test_a_home_reads_and_writes_in_both_regions_and_no_third(self, replicas, region, slow):
+        cluster, both = cluster_of(replicas), Scope(on_behalf_of(region, "eu"))
+        cluster.drops = lambda _, to, __: to not in slow
+        for name in (KEY, key(b"scanned")):
+            cluster.put(name, b"v", scope=Scope(region), to=slow[0])
+        cluster.drops = nothing
+        if region == "ap":
+            cluster.cut("us")
+        assert cluster.get(KEY, scope=both, to=1).value == b"v"
+        assert key(b"scanned") in scanned(cluster, both)
+        for late in (slow, (2, 3)):
+            cluster.hold(lambda _, to, __, late=late: to in late)
+            write = cluster.write_request(Put(b"w"), scope=both)
+            assert cluster.run(write, to=1) is None
+            cluster.release()
+            assert isinstance(cluster.results[write.id], PutResult)
 
 
 def test_a_local_scan_and_snapshot_send_nothing_over_the_link_even_if_replicas_differ():
