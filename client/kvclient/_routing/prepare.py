@@ -48,7 +48,7 @@ class OperationPreparer:
     def prepare(self, operation: Operation, session: Session | None, now: float) -> None:
         """Prepare one operation. `session` is used if the operation has none of its own."""
         operation.partition = self._router.partition(operation.keyspace, operation.key)
-        if self._router.consistency and not operation.kind.is_conditional:
+        if self._router.consistency:
             operation.consistency = operation.consistency or self._router.consistency
         if operation.session is None:
             operation.session = session

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from kvnode.core.keys import Partition
-from kvnode.core.ring.quorums import Quorum, Scope, quorums, write_quorums
+from kvnode.core.ring.quorums import Quorum, Scope, majority, quorums, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, ReplicationSettings, Topology
 from kvnode.core.ring.types import PreferenceList
 
@@ -50,7 +50,7 @@ def callers_quorums(
 
 def _quorum(topology: Topology, preference: PreferenceList, numbers: ReplicationSettings) -> Quorum:
     positions = preference[: numbers.n]
-    size = max(numbers.r, numbers.w, len(positions) // 2 + 1)
+    size = max(numbers.r, numbers.w, majority(len(positions)))
     ((nodes, needed),) = quorums(topology, positions, _GLOBAL, size)
     # If the list has too few replicas, all of them together still intersect any other quorum.
     return Quorum(nodes, min(len(nodes), needed))

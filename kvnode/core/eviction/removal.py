@@ -20,7 +20,7 @@ from kvnode.core.eviction.sampling import Candidate, manifest_in, written_ms
 from kvnode.core.keys import StorageKey, called, encode_key, is_part, is_plain, members_of
 from kvnode.core.messages import Scan
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Record
 from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, decode
@@ -232,10 +232,12 @@ class Remover:
         """
         names = self._cards_in(key, record)
         gives_up_ms = self._replica.wall_ms + MANIFEST_WAIT_MS
+        # A cache must be able to free space while another region is away.
+        level = Consistency.EACH if self._are_all_up else None
         while names and self._replica.wall_ms < gives_up_ms:
             try:
                 # A concurrent write may have stored the same manifest again.
-                (after,) = yield [QuorumRead(key)]
+                (after,) = yield [QuorumRead(key, level)]
                 is_unused = names[-1] not in self._cards_in(key, after)
                 if is_unused and (card := (yield from self._card(names[-1]))):
                     yield from self._remove_parts(names[-1], card)
@@ -281,8 +283,13 @@ class Remover:
             ends_ms = written_ms(record) + UPLOAD_MS
         if self._replica.wall_ms < ends_ms:
             yield from self._postpone(part, record)
-        else:
-            yield from self._remove_parts(name, card)
+            return
+        if self._replica.topology.is_multi_region:
+            # The manifest may not have left the region that wrote it.
+            (owner,) = yield [QuorumRead(key, Consistency.EACH)]
+            if name in self._cards_in(key, owner):
+                raise Postponed
+        yield from self._remove_parts(name, card)
 
     def _postpone(self, part: StorageKey, record: Record) -> Steps[None]:
         """Postpone a part without a manifest, unless another removal is just deleting it."""

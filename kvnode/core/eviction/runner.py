@@ -26,11 +26,11 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.usage import OWN_SESSIONS
 from kvnode.core.replica.replica import Replica, UnreadableRecord
+from kvnode.core.ring.quorums import complete_r
 from kvnode.core.ring.scopes import node_scope
-from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record
 from kvnode.core.versions.resolve import EVICTION_MARK
-from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.operation import Operation
 
 EVICTION_SESSION = SessionId(OWN_SESSIONS + 1)
@@ -45,9 +45,11 @@ class LocalRead(NamedTuple):
 
 
 class QuorumRead(NamedTuple):
-    """Requests a record that includes every acknowledged write."""
+    """Requests a record that includes every acknowledged write that a level sees."""
 
     key: StorageKey
+    level: Consistency | None = None
+    """None stands for the keyspace's level."""
 
 
 class Write(NamedTuple):
@@ -191,14 +193,11 @@ class Runner:
                     client = EVICTION_MARK + self._replica.actor.to_bytes(8)[len(EVICTION_MARK) :]
                     write_id = client + number.to_bytes(8)
                     header = (number, key, keyspace, keyspace.w, deadline, seen)
-                    within = None if type(operation) is Conditional else scope
-                    writes.append(
-                        ClientWrite(*header, write_id, timestamp, operation, scope=within)
-                    )
-                case QuorumRead(key):
-                    r = max(keyspace.r, keyspace.n - keyspace.w + 1)
+                    writes.append(ClientWrite(*header, write_id, timestamp, operation, scope=scope))
+                case QuorumRead(key, level):
+                    r, at = complete_r(topology, keyspace), scope and scope._replace(level=level)
                     get = ClientGet(
-                        number, key, keyspace, r, deadline, NOTHING_SEEN, b"", False, scope=scope
+                        number, key, keyspace, r, deadline, NOTHING_SEEN, b"", False, scope=at
                     )
                     self._coordinator.read_record(get, partial(self._on_record, number))
                 case Pause(delay_us):

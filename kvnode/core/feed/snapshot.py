@@ -20,7 +20,7 @@ from kvnode.core.keys import (
     partition_bounds,
     partition_of_key,
 )
-from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.quorums import Scope, complete_r
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 
@@ -37,8 +37,7 @@ def scan_request(
     """Return the scan for the snapshot page that begins at `place`."""
     keyspace = request.keyspace
     span = keys_of(keyspace, prefix=request.prefix, is_plain=False)
-    n = min(keyspace.n, len(topology.members))
-    r = max(n // 2 + 1, n - keyspace.w + 1)
+    r = complete_r(topology, keyspace)
     return ClientList(
         number, keyspace, span._replace(start=place, hides_members=True), ScanDetail.KEYS, r,
         request.limit, deadline_us, lists_candidates=True, scope=scope,

@@ -49,6 +49,17 @@ def on_behalf_of(caller: str, own: str) -> str:
     return f"{caller},{own}"
 
 
+def majority(replicas: int) -> int:
+    """Return the size of the smallest groups of replicas of which any two overlap."""
+    return replicas // 2 + 1
+
+
+def complete_r(topology: Topology, keyspace: Keyspace) -> int:
+    """Return an r of at least a majority that overlaps the keyspace's w even if r + w <= n."""
+    n = min(keyspace.n, len(topology.members))
+    return min(n, max(keyspace.r, majority(n), n - keyspace.w + 1))
+
+
 def quorums(
     topology: Topology, replicas: Sequence[int], scope: Scope, global_needed: int
 ) -> tuple[Quorum, ...]:
@@ -86,7 +97,7 @@ def region_quorums(topology: Topology, replicas: Sequence[int]) -> dict[str, Quo
     for name, size, state in topology.regions if topology.is_multi_region else ():
         nodes = tuple([node for node in replicas if topology.region_of.get(node) == name])
         if nodes or state is RegionState.JOINED:
-            found[name] = Quorum(nodes, size // 2 + 1)
+            found[name] = Quorum(nodes, majority(size))
     return found
 
 

@@ -19,6 +19,8 @@ from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import Failure
+from kvnode.core.ring.counting import are_met
+from kvnode.core.ring.quorums import Quorum, majority, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
 from kvnode.core.writes.increment import Increment
 from kvnode.redis.procedures.steps import Steps, execute, sleep
@@ -256,7 +258,7 @@ def _write(
     key, collection = target.address
     write = update.as_write(keyspace.name, key)._replace(
         collection=collection,
-        w=max(keyspace.w, keyspace.n // 2 + 1),
+        w=max(keyspace.w, majority(keyspace.n)),
         consistency=Consistency.GLOBAL,
     )
     seen = seen._replace(value=target.value_in(seen))
@@ -268,13 +270,18 @@ def _write(
     partition = partition_of(token(keyspace.name, target.key), topology.partition_bits)
     replicas = topology.current_replicas(partition, keyspace.n)
     acked = {*(yield from execute(write)).acked}
-    if 2 * len(acked.intersection(replicas)) > len(replicas):
+    if topology.is_multi_region and not are_met(
+        write_quorums(topology, partition, keyspace, session.scope()), acked
+    ):
+        # As in a Paxos round, the caller's region gets the write too if it can.
+        yield [again._replace(w=0, consistency="")]
+    if are_met(needed := [Quorum(replicas, majority(len(replicas)))], acked):
         return
     # A fallback node was faster than a replica, but the next holder reads only the replicas.
     result: WriteResult | Failure
     (result,) = yield [again._replace(w=keyspace.n)]
     acked.update(() if isinstance(result, Failure) else result.acked)
-    if 2 * len(acked.intersection(replicas)) <= len(replicas):
+    if not are_met(needed, acked):
         text = "the write was stored, but a majority of the key's replicas have not confirmed it"
         raise CommandError(text, "UNCERTAIN")
 

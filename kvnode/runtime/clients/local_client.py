@@ -35,15 +35,18 @@ class LocalClient:
     def __init__(self, executor: Executor) -> None:
         self._executor = executor
 
-    async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
+    async def get(
+        self, keyspace: str, key: bytes, *, r: int = 0, level: str = ""
+    ) -> tuple[bytes, ...]:
         """Return a key's value together with its siblings, or () if it has none.
 
-        If `r` is given, that many replicas of any region must respond. Fallback nodes do not count.
+        If `r` is given, that many replicas of any region must respond. If it or `level` is given,
+        fallback nodes do not count.
         """
-        read = Read(keyspace, key, r=r, consistency=Consistency.GLOBAL if r else "")
+        read = Read(keyspace, key, r=r, consistency=Consistency.GLOBAL if r else level)
         result = await self._execute(read, GetResult)
-        if r and result.confidence in _NO_QUORUM:
-            raise LocalRequestFailed(f"fewer than {r} replicas responded")
+        if (r or level) and result.confidence in _NO_QUORUM:
+            raise LocalRequestFailed(f"fewer than {r or 'the required'} replicas responded")
         if result.detail is None or not result.detail.siblings:
             return () if result.value is None else (result.value,)
         return tuple(one.value for one in result.detail.siblings if not one.is_tombstone)

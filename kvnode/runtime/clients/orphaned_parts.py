@@ -72,7 +72,9 @@ _CARD_END = encode_key("", CARD_KEY_END)[-len(CARD_KEY_END) - 2 :]
 class PartStore(Protocol):
     """The key-value operations needed to manage the parts of large values. See `LocalClient`."""
 
-    async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
+    async def get(
+        self, keyspace: str, key: bytes, *, r: int = 0, level: str = ""
+    ) -> tuple[bytes, ...]:
         """Return the values of a key."""
 
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:

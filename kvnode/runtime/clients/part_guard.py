@@ -30,7 +30,9 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
-from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.quorums import complete_r
+from kvnode.core.ring.scopes import reads_see_all_writes
+from kvnode.core.ring.topology import Consistency, Keyspace, Topology
 from kvnode.core.users.rights import Role, User
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
@@ -52,6 +54,7 @@ class PartGuard:
     def __init__(
         self,
         store: PartStore,
+        topology: Callable[[], Topology],
         *,
         answer: Callable[[SessionId, list[Result]], None],
         fail: Callable[[BaseException], None],
@@ -60,10 +63,12 @@ class PartGuard:
 
         Args:
             store: The node's own client, which has all rights.
+            topology: Returns the current topology.
             answer: Sends results to a client.
             fail: Ends the node because of a bug.
         """
         self._store = store
+        self._topology = topology
         self._answer = answer
         self._fail = fail
         self._tasks: dict[SessionId, dict[asyncio.Task[None], None]] = {}
@@ -147,7 +152,7 @@ class PartGuard:
         held: Sequence[Operation],
         begin: Callable[[ClientOps], None],
     ) -> None:
-        access = PartAccess(self._store, user)
+        access = PartAccess(self._store, self._topology(), user)
         gets, puts, failures = list[ClientGet](), list[ClientWrite](), list[Result]()
         for op in held:
             try:
@@ -169,8 +174,9 @@ class PartGuard:
 class PartAccess:
     """Authorizes one user's operations on parts of large values. Each key is read at most once."""
 
-    def __init__(self, store: PartStore, user: User) -> None:
+    def __init__(self, store: PartStore, topology: Topology, user: User) -> None:
         self._store = store
+        self._topology = topology
         self._user = user
         self._known: dict[tuple[str, bytes], tuple[bytes, ...]] = {}
         self._failure = ""
@@ -223,16 +229,22 @@ class PartAccess:
         name = keyspace.name, key
         if name not in self._known and not self._failure:
             try:
-                found = await self._store.get(*name)
-                if not found and keyspace.r + keyspace.w <= keyspace.n:
-                    # With r + w <= n, a quorum read can miss a write, so ask all replicas.
-                    found = await self._store.get(*name, r=keyspace.n)
-                self._known[name] = found
+                self._known[name] = await self._read(keyspace, key)
             except LocalRequestFailed as exc:
                 self._failure = f"cannot check the permissions on a large value right now: {exc}"
         if name not in self._known:
             raise InvalidOperation(self._failure, ErrorCode.UNAVAILABLE)
         return self._known[name]
+
+    async def _read(self, keyspace: Keyspace, key: bytes) -> tuple[bytes, ...]:
+        """Read a key. An absence grants access, so it must not come from a missed write."""
+        store, topology = self._store, self._topology
+        found = await store.get(keyspace.name, key)
+        if found or reads_see_all_writes(topology, keyspace):
+            return found
+        if topology.is_multi_region:
+            return await store.get(keyspace.name, key, level=Consistency.EACH)
+        return await store.get(keyspace.name, key, r=complete_r(topology, keyspace))
 
 
 def _needs_card(user: User, op: Operation) -> bool:

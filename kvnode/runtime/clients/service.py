@@ -122,7 +122,12 @@ class ClientService:
         self._heartbeat_due_us = 0.0
         self._clock = pump.clock
         self.executor = Executor(self, validator, node.clock, pump.tracing)
-        self._parts = PartGuard(LocalClient(self.executor), answer=self._push, fail=pump.fail)
+        self._parts = PartGuard(
+            LocalClient(self.executor),
+            lambda: validator.topology,
+            answer=self._push,
+            fail=pump.fail,
+        )
         self.gate = AdmissionGate(
             limits, submit=pump.submit, refuse=self._parts.deliver, now_us=self._clock.now_us
         )

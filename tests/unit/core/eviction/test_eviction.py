@@ -14,6 +14,7 @@ from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import encode_key, head_of
 from kvnode.core.messages import Instant, PutResult, ReplicaRead, ReplicaWrite
 from kvnode.core.recount import Recount
+from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Evict
 from kvnode.core.scan_messages import KeyRange, ScanDetail
 from kvnode.core.versions.hlc import timestamp
@@ -28,10 +29,10 @@ from kvproto.counter_writers import first_writer_id
 from kvproto.parts import Card, Manifest
 from kvproto.reserved import LEASE_KEY_MARK
 from kvproto.typed_keys import MEMBER_MARK, KeyType
-from tests.support.core.cluster import nothing
+from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import call, conditional_cluster
 from tests.support.core.scans import scan_all
-from tests.unit.core.builders import DEFAULT
+from tests.unit.core.builders import DEFAULT, regional_topology
 
 slow = pytest.mark.slow
 VALUE = b"v" * 96
@@ -53,10 +54,10 @@ def cache(max_bytes=1 << 20, members=3, jobs=(JobName.EVICTION, Recount.job), **
     return cluster
 
 
-def lower_limit(cluster, max_bytes=1):
+def lower_limit(cluster, max_bytes=1, *numbers):
     old = cluster.topology
     keyspaces = (replace(old.keyspaces[0], max_bytes=max_bytes),)
-    cluster.install(replace(old, epoch=old.epoch + 1, keyspaces=keyspaces))
+    cluster.install(replace(old, epoch=old.epoch + 1, keyspaces=keyspaces), *numbers)
     cluster.advance(0.1)
 
 
@@ -411,3 +412,51 @@ def test_a_value_above_the_whole_limit_goes_first_and_alone(members, has_parts):
     assert all(
         0 <= old - new <= 200 * has_parts for old, new in zip(before, sizes(cluster), strict=True)
     )
+
+
+def regional_cache():
+    """Return a cluster of node 1 in eu and node 2 in us."""
+    first = regional_topology({"eu": 1, "us": 1}, max_bytes=1 << 20, evict=Evict.LRU)
+    cluster = Cluster(first, jobs=(JobName.EVICTION, Recount.job))
+    cluster.advance(3)
+    return cluster
+
+
+def put_only_in_us(cluster, value):
+    cluster.drops = cluster.crosses_regions
+    cluster.put(KEY, value, scope=Scope("us"))
+    cluster.drops = nothing
+
+
+@slow
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_parts_stay_as_long_as_a_manifest_that_has_not_left_another_region(is_cut):
+    cluster = regional_cache()
+    put_only_in_us(cluster, upload(cluster))
+    before = sizes(cluster)[0]
+    if is_cut:
+        cluster.cut("us")
+    cluster.now = Instant(cluster.now + 2_000 * UPLOAD_MS)
+    lower_limit(cluster, 4_000, 1)
+    cluster.advance(15)
+    assert (sizes(cluster)[0], has(cluster, KEY)) == ((before, True) if is_cut else (0, False))
+
+
+@slow
+def test_a_manifest_that_another_region_has_renewed_does_not_outlive_its_parts():
+    cluster = regional_cache()
+    cluster.put(KEY, manifest := upload(cluster))
+    put_only_in_us(cluster, manifest)
+    lower_limit(cluster, 4_000, 1)
+    cluster.advance(15)
+    assert sizes(cluster) == [0, 0]
+
+
+@slow
+def test_a_large_value_is_evicted_while_another_region_is_away():
+    cluster = regional_cache()
+    cluster.put(KEY, upload(cluster))
+    cluster.cut("us")
+    lower_limit(cluster, 4_000, 1)
+    cluster.advance(3)
+    assert sizes(cluster)[0] == 0

@@ -15,7 +15,7 @@ from kvnode.runtime.clients.part_guard import PartAccess
 from kvnode.runtime.clients.requests import Read, Write
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto.parts import Card, Manifest
-from tests.unit.core.builders import topology
+from tests.unit.core.builders import regional_topology, topology
 from tests.unit.runtime.builders import validator
 
 ANN = User(name="ann", rights=(Right(Role.READ, "", b"ann:"), Right(Role.WRITE, "", b"ann:")))
@@ -29,12 +29,14 @@ DENIED = ErrorCode.PERMISSION_DENIED
 
 
 class Store:
-    def __init__(self, values, *, needs_r=0):
-        self.values, self.needs_r = values, needs_r
+    def __init__(self, values, *, needs_r=0, is_remote=False):
+        self.values, self.needs_r, self.is_remote = values, needs_r, is_remote
 
-    async def get(self, keyspace, key, *, r=0):
+    async def get(self, keyspace, key, *, r=0, level=""):
         if self.values is None:
             raise LocalRequestFailed("too few replicas")
+        if self.is_remote and level != "each":
+            return ()
         return self.values.get(key, ()) if r >= self.needs_r else ()
 
 
@@ -47,7 +49,7 @@ def refusal(user, request, store, checker=None):
             1, checker.keyspace(""), request.key, b"", 0, 0, b"", bytes(16), 1, 0, request.operation
         )
     try:
-        asyncio.run(PartAccess(store, user).require(op))
+        asyncio.run(PartAccess(store, checker.topology, user).require(op))
     except InvalidOperation as refused:
         return refused.code
     return None
@@ -90,3 +92,9 @@ def test_an_operation_on_a_part_is_decided_by_its_card(case):
 def test_all_replicas_are_asked_for_a_card_that_a_small_quorum_missed():
     weak = validator(topology(keyspaces=[Keyspace(name="default", r=1, w=1)]))
     assert refusal(ANN, PUT, Store({CARD: (OWN,)}, needs_r=3), weak) is None
+
+
+def test_a_card_or_part_that_has_not_left_another_region_decides_as_a_local_one_does():
+    regional = validator(regional_topology())
+    for name, (user, request, values, expected) in CASES.items():
+        assert refusal(user, request, Store(values, is_remote=True), regional) is expected, name
