@@ -155,7 +155,11 @@ class ClusterConnection:
         if failover := self._regions.failover:
             # This is no error, because applications must still start after a region was removed.
             if unknown := [name for name in failover if name not in known.region_names]:
-                log.warning("failover_region_unknown", extra={"regions": unknown})
+                log.warning(
+                    "failover_region_unknown: the cluster has no region %s",
+                    ", ".join(unknown),
+                    extra={"regions": unknown},
+                )
             self._spawn(self.monitor.run(Failover((self._regions.region, *failover), self.bounds)))
         for stream in self._streams.values():
             if stream.connection.address == address:
@@ -275,7 +279,10 @@ class ClusterConnection:
 
     def _move_to(self, region: str, reason: str) -> None:
         """Send all requests to another region, including those that are pending."""
-        log.warning("region_changed", extra={"region": region, "reason": reason})
+        fields = {"region": region, "reason": reason}
+        log.warning(
+            "region_changed: requests now go to region %s (%s)", region, reason, extra=fields
+        )
         self.engine.router.move_to(region)
         self.engine.resend_pending(self._loop.time())
 

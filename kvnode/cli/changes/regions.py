@@ -93,4 +93,4 @@ def _show_lag(region: str, known: kvclient.Topology) -> None:
     if len(links) < len(others) or any(link.is_lag_partial for link in links):
         print(f"The lag of region {region} is at least {lag}, so older writes may be missing too")
     else:
-        print(f"The lag of region {region} is {lag}: all its older writes have arrived")
+        print(f"The lag of region {region} is {lag}, so its writes of the last {lag} may be lost")

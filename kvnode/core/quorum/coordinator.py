@@ -630,14 +630,17 @@ class Coordinator:
         """
         ops, request = self._ops, op.request
         del ops.table[op.id]
-        if op.is_behind_session and self._replica.topology.is_multi_region:
-            holders = ops.holders(request.key, request.keyspace.copies)
-            remote = [node for node in holders if node not in op.holders]
-            if not op.remote and ops.nearest(remote) and ops.now < request.deadline_us:
-                self._start_read(op.origin, op.wanted, op.then, remote)
-                return
+        if self._replica.topology.is_multi_region:
+            silent = op.outstanding()
+            if op.is_behind_session:
+                holders = ops.holders(request.key, request.keyspace.copies)
+                remote = [node for node in holders if node not in op.holders]
+                if not op.remote and ops.nearest(remote) and ops.now < request.deadline_us:
+                    self._start_read(op.origin, op.wanted, op.then, remote)
+                    return
+                silent = [node for node in holders if node not in op.replies.answered]
             region_of = self._replica.topology.region_of
-            if absent := sorted({region_of[n] for n in holders if n not in op.replies.answered}):
+            if absent := sorted({region_of[node] for node in silent if node in region_of}):
                 names = listed([f"region {name}" for name in absent])
                 text = f"{failure.message}; replicas in {names} did not respond"
                 failure = failure._replace(message=text)

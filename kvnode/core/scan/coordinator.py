@@ -12,7 +12,8 @@ then retries the part.
 Invariants:
 - Each page is answered exactly once, before its deadline.
 - A page includes every write in its range that was acknowledged before the page was requested.
-- While the node serves other clients, only one long scan works at a time, in short steps.
+- While the node serves other clients, only one long scan works at a time, in short steps. One that
+  waits for another region does not hold up the others.
 """
 
 from __future__ import annotations
@@ -124,7 +125,12 @@ class ScanCoordinator:
     def on_lists(self, event: ClientLists) -> None:
         """Start the pages that a client has requested."""
         for request in event.lists:
-            page = ScanPage(event.session, self._with_current_quorum(request), self._now)
+            page = ScanPage(
+                event.session,
+                self._with_current_quorum(request),
+                self._now,
+                self._round_trip_us(request),
+            )
             if (refusal := self._refusal(request)) is not None:
                 self._out.pages.append((SessionId(event.session), refusal))
                 continue
@@ -164,6 +170,14 @@ class ScanCoordinator:
             else:
                 page.request = self._with_current_quorum(page.request)
                 self._advance(page)
+
+    def _round_trip_us(self, request: ClientList) -> int:
+        """Return the longest round trip to the other regions that a scan may wait for, or 0."""
+        if not (known := self._replica.round_trips_us):
+            return 0
+        scope = request.scope or Scope("", Consistency.GLOBAL)
+        nodes = read_quorums(self._replica.topology, 0, request.keyspace, scope)[0].nodes
+        return max([known.get(node, 0) for node in nodes], default=0)
 
     def _with_current_quorum(self, request: ClientList) -> ClientList:
         """Return the request adjusted to its keyspace's current n and r."""
@@ -208,7 +222,7 @@ class ScanCoordinator:
         return self._now < self._throttled_until or self._is_one_working()
 
     def _is_one_working(self) -> bool:
-        return any(page.parts and not page.is_small for page in self._pages)
+        return any(page.parts and not (page.is_small or page.is_remote) for page in self._pages)
 
     def _start_step(self, page: ScanPage) -> None:
         topology, request = self._replica.topology, page.request

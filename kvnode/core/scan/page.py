@@ -52,6 +52,10 @@ _MARGIN_DIVISOR = 10
 """A scan page is returned with the keys found so far when only 1/`_MARGIN_DIVISOR` of the request's
 timeout is left.
 """
+_ROUND_TRIPS = 16
+"""A page gets extra time for this many round trips to another region. Every page begins with narrow
+steps, so short pages would never reach the wide ones.
+"""
 _GROWTH = 16
 """If a step of a scan finds no matching key, the next step reads this many times as many
 records.
@@ -218,12 +222,16 @@ class ScanPage:
 
     __slots__ = (
         "_bytes", "_first", "_held", "_last", "_records_per_key", "_soft_end", "count", "ends_at",
-        "failure", "is_small", "listed", "parts", "place", "request", "session", "step_began",
-        "step_keys", "width",
+        "failure", "is_remote", "is_small", "listed", "parts", "place", "request", "session",
+        "step_began", "step_keys", "width",
     )  # fmt: skip
 
-    def __init__(self, session: int, request: ClientList, now: Instant) -> None:
+    def __init__(
+        self, session: int, request: ClientList, now: Instant, round_trip_us: int = 0
+    ) -> None:
         self.session = session
+        self.is_remote = round_trip_us > 0
+        """Whether each step waits for another region."""
         self.request = request
         start, end = request.span.start, request.span.end
         self._first, self._last = (end, start) if request.span.is_reverse else (start, end)
@@ -244,7 +252,7 @@ class ScanPage:
         This time is moved earlier once the page has made some progress, because a partial page can
         then be returned.
         """
-        self._soft_end = Instant(now + min(PAGE_US, time_us // 2))
+        self._soft_end = Instant(now + min(PAGE_US + _ROUND_TRIPS * round_trip_us, time_us // 2))
         self.step_began = now
         self.step_keys = SLICE_KEYS
         """The maximum number of records that one step (round of requests) of the scan examines."""

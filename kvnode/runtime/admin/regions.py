@@ -59,7 +59,8 @@ class RegionReport(Collector):
             help_text = f"{text} to the region `peer_region`. `own_region` is this node's."
             family = kind(f"kvnode_region_{name}", help_text, labels=("own_region", "peer_region"))
             for link in status.region_links:
-                family.add_metric((status.region, link.region), getattr(link, field) / divisor)
+                if (value := getattr(link, field)) or field != "round_trip_us":  # 0 is unknown.
+                    family.add_metric((status.region, link.region), value / divisor)
             yield family
         yield GaugeMetricFamily(
             "kvnode_region_blocked_tombstones",

@@ -202,7 +202,7 @@ class Link:
             frame.heartbeat.seq = peer.begin_beat()
         if self.is_bulk:
             peer.publications.fill(frame)
-            peer.calls.fill(frame)
+            peer.send_calls(frame)
         elif peer.latches.is_due:
             peer.send_latches(frame)
         if (tracing := peer.pump.tracing).open:
@@ -283,6 +283,12 @@ class Peer:
         if messages:
             self.link.push(messages, sum(sizes))
         if not self.in_flight.is_empty:
+            self._detector.on_requests(self.number, self._clock.now_us())
+
+    def send_calls(self, frame: peer_pb2.PeerFrame) -> None:
+        """Add the waiting calls to a frame. They may be the only requests to a remote peer."""
+        self.calls.fill(frame)
+        if self.is_remote and frame.call_pieces:
             self._detector.on_requests(self.number, self._clock.now_us())
 
     def send_latches(self, frame: peer_pb2.PeerFrame) -> None:

@@ -151,6 +151,8 @@ class Links:
             log.info("peer_%s peer=%s why=%s", _NAMES[type(event)], name, why)
             if peer is not None and type(event) is PeerDown:
                 peer.clock.forget()
+                if peer.is_remote:  # Its silent connection is closed only much later.
+                    peer.calls.on_lost(is_stream_lost=False)
             self._pump.submit(event)
             if peer is None or type(event) is PeerDown:
                 self._pump.latches.on_peer_down(event.node)

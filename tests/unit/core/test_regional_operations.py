@@ -23,7 +23,8 @@ from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import attempt, call, result_of, stats
 from tests.support.core.feed import Consumer, key, values
 from tests.support.core.increments import WRITER
-from tests.support.core.scans import scan_all, scan_page
+from tests.support.core.scans import request_page, scan_all, scan_page
+from tests.support.core.wide_link import WideCluster, two_regions
 from tests.unit.core.builders import KEY, regional_topology
 
 pytestmark = pytest.mark.slow
@@ -178,6 +179,35 @@ def test_a_scan_at_each_needs_every_region_and_finds_its_local_writes():
     assert "0 of 1 required replicas are reachable in region ap" in cluster.pages.pop().message
     cluster.heal()
     assert scanned(cluster, each) == {KEY}
+
+
+def test_a_scan_over_a_slow_link_crosses_an_empty_keyspace_in_one_page():
+    cluster = WideCluster(two_regions(1, partitions=64), delay_ms=150)
+    keyspace = cluster.topology.keyspaces[0]
+    request_page(cluster, keys_of(keyspace), keyspace=keyspace, scope=Scope("eu", Consistency.EACH))
+    cluster.advance(1.5)
+    assert [page.place for page in cluster.pages] == [b""]
+
+
+def test_a_local_scan_on_a_busy_node_does_not_wait_for_one_that_crosses_the_link():
+    cluster = WideCluster(two_regions(1), delay_ms=400)
+    keyspace = cluster.topology.keyspaces[0]
+    for number, scope in enumerate((Scope("eu", Consistency.EACH), EU)):
+        for _ in range(100):
+            cluster.get(KEY, scope=EU)
+        request_page(cluster, keys_of(keyspace), keyspace=keyspace, scope=scope, id=number)
+    for _ in range(50):
+        cluster.get(KEY, scope=EU)
+        cluster.advance(0.002)
+    assert [page.id for page in cluster.pages] == [1]
+
+
+def test_a_read_that_fails_before_a_cut_is_noticed_names_the_region():
+    cluster = cluster_of()
+    cluster.drops = cluster.crosses_regions
+    cluster.send(get := cluster.get_request(scope=Scope("eu", Consistency.EACH)))
+    cluster.advance(10)
+    assert cluster.results[get.id].message.endswith("replicas in region us did not respond")
 
 
 def test_a_cursor_keeps_its_region_when_its_consumer_moves():

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 
 from kvnode.core.features import CURRENT_LEVEL
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import node_session
-from kvnode.redis.typed.homes import replicas_of
+from kvnode.redis.typed.homes import replicas_of, serve
 from kvnode.redis.typed.sweeps import check
+from kvproto.peer_pb2 import HomeRequest
 from tests.unit.core.builders import regional_topology
-from tests.unit.redis.builders import PATIENT
+from tests.unit.redis.builders import PATIENT, fails
 from tests.unit.redis.grpc_streams import talking
 
 TOPOLOGY = regional_topology({"eu": 1, "us": 3}, home="us")
@@ -64,3 +68,21 @@ async def test_cleanup_waits_for_the_other_region(site):
 
 def test_homes_are_in_the_home_region_first():
     assert {replicas_of(TOPOLOGY, "default", b"%d" % key)[-1] for key in range(20)} == {1}
+
+
+@pytest.mark.parametrize("command", ["RPUSH k v", "LLEN k", "XADD k * f v"])
+async def test_a_home_includes_the_region_of_its_caller(site, command):
+    def call(_node, data, _timeout_s):
+        """Swap the roles: this node serves the call, for a caller in the region that it loses."""
+        request, response = HomeRequest.FromString(data), asyncio.Future()
+        assert request.region == "eu"
+        request.region = "us"
+        lose_link(site)
+        serve(site.redis.host, request.SerializeToString(), response.set_result)
+        return (yield response)
+
+    lose_link(site, is_noticed=False)
+    site.redis.host.neighbours = SimpleNamespace(call=call, notify=lambda *_: None)
+    redis = site.connect()
+    assert fails(await redis(command), "NOREPLICAS", "read quorum not met")
+    assert not fails(await redis(command))

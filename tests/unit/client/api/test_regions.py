@@ -96,11 +96,11 @@ def test_a_client_fails_over_with_its_session_and_returns(cluster, caplog):
         deadline = time.monotonic() + 30
         while db.region != "eu" and time.monotonic() < deadline:
             db.get("k")
-    assert [x.region for x in caplog.records if x.message == "region_changed"] == ["us", "eu"]
+    assert [x.region for x in caplog.records if "region_changed" in x.message] == ["us", "eu"]
 
 
 @pytest.mark.slow
-def test_a_client_leaves_a_region_that_was_removed(cluster):
+def test_a_client_leaves_a_region_that_was_removed(cluster, caplog):
     eu, *others = split(cluster)
     with kvclient.Client(eu.address, timeout=30) as db:
         eu.kill()
@@ -108,5 +108,7 @@ def test_a_client_leaves_a_region_that_was_removed(cluster):
         cluster.epoch += 1
         db.put("k", b"v")
         assert db.region == "us"
-    with kvclient.Client(cluster.seeds, region="eu", failover=["ap"]) as db:
+    assert "requests now go to region us (eu is not in the cluster)" in caplog.text
+    with kvclient.Client(cluster.seeds, region="eu", failover=["zz", "ap"]) as db:
         assert db.region == "ap"
+    assert "the cluster has no region zz" in caplog.text

@@ -51,6 +51,11 @@ def test_metrics_are_labelled_with_both_regions():
         "kvnode_region_round_trip_seconds": 0.08,
         "kvnode_region_sent_bytes_total": 9,
     }
+    cluster.cut("us")
+    families = RegionReport(cluster[1].node, {}, lambda: cluster.now).collect()
+    assert [each.name for each in families if not each.samples] == [
+        "kvnode_region_round_trip_seconds"
+    ]
 
 
 def test_the_disk_forecast_follows_the_last_six_hours():

@@ -256,3 +256,15 @@ async def test_a_link_to_another_region_is_measured_and_sends_small_frames() -> 
             assert size < 5 * 60_000
             received += size
         assert rig.peer.codec.sent_bytes["us"] >= received
+
+
+@pytest.mark.slow
+async def test_a_call_to_another_region_counts_as_a_request_and_ends_when_its_peer_is_down():
+    async with Rig(is_remote=True, remote_silence_ms=60_000) as rig:
+        await rig.up()
+        rig.other.answers_beats, responses = False, []
+        rig.peer.calls.call(b"request", 600, responses.append)
+        await rig.events.next(PeerSuspect)
+        assert responses == []
+        rig.links.report([(PeerDown(2), "silent")])
+        assert responses == [b""]
