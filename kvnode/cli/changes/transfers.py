@@ -163,4 +163,7 @@ class Lines:
 
 def _state(found: kvclient.Transfers) -> str:
     """Return one line that says what blocks rebalancing, or else summarises its state."""
-    return "; ".join(found.waits) or str(found)
+    waits = [*found.waits]
+    if len(waits) > 3:
+        waits[2:] = [f"and {len(waits) - 2:,} more (see `kvnode transfers`)"]
+    return "; ".join(waits) or str(found)

@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages import ErrorCode
-from kvnode.core.ring.quorums import on_behalf_of
+from kvnode.core.ring.quorums import on_behalf_of, region_quorums
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Topology
 from kvnode.redis.procedures.steps import Steps, as_node
@@ -190,6 +190,11 @@ def _healthy_first(host: Host, replicas: tuple[int, ...]) -> list[int]:
     """Return the healthy replicas. Suspicion is often brief, so suspects are the last resort."""
     coordinator = host.node.coordinator
     healthy = [node for node in replicas if coordinator.is_healthy(node)]
+    if len(healthy) < len(replicas):
+        # A home needs its own region's majority, so the rest of a failing region comes last.
+        regions = region_quorums(host.node.topology, replicas).values()
+        lacking = [x for each in regions if each.count(healthy) < each.needed for x in each.nodes]
+        healthy.sort(key=lacking.__contains__)
     return healthy or [node for node in replicas if node in coordinator.reachable]
 
 

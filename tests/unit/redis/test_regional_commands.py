@@ -12,6 +12,10 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.homes import replicas_of, serve
 from kvnode.redis.typed.sweeps import check
+from kvnode.redis.values import rewrites
+from kvnode.redis.values.stored import Update
+from kvnode.runtime.clients.requests import Decision, WriteResult
+from kvproto.conditional import Verdict
 from kvproto.peer_pb2 import HomeRequest
 from tests.unit.core.builders import regional_topology
 from tests.unit.redis.builders import PATIENT, fails
@@ -86,3 +90,12 @@ async def test_a_home_includes_the_region_of_its_caller(site, command):
     redis = site.connect()
     assert fails(await redis(command), "NOREPLICAS", "read quorum not met")
     assert not fails(await redis(command))
+
+
+async def test_a_write_under_a_lease_is_repeated_in_a_region_that_its_majority_has_left_out(site):
+    session = node_session(site.redis.host, "default")
+    seen = Decision(Verdict.UNSUITABLE, 1, b"5", 0, b"")
+    steps = rewrites._write(session, rewrites.Target(b"k"), seen, Update(b"text"), 2)
+    (first,) = next(steps)
+    assert (first.consistency, first.w) == ("global", 3)
+    assert steps.send([WriteResult(b"", 2, REMOTE, b"")]) == [first._replace(consistency="", w=0)]

@@ -12,7 +12,7 @@ from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.redis.state.session import Load, node_session
 from kvnode.redis.typed import homes
 from kvnode.redis.typed.homes import call_home, home_procedure, replicas_of, serve
-from tests.support.core.topologies import born
+from tests.support.core.topologies import born, born_in_regions
 
 
 def finish(steps):
@@ -171,3 +171,11 @@ def test_a_node_that_is_not_a_replica_declines_instead_of_forwarding(cluster):
     response = finish(cluster.call(cluster.outsider, request.SerializeToString(), 1))
     assert "no longer a replica" in homes.HomeResponse.FromString(response).message
     assert cluster.runs == []
+
+
+def test_the_home_leaves_a_region_that_has_lost_its_majority():
+    cluster = Cluster(born_in_regions(eu=3, us=4))
+    for failed in cluster.replicas[:2]:
+        cluster.unhealthy.add(failed)
+        cluster.run(example_once)
+    assert cluster.runs == [cluster.replicas[1], cluster.replicas[3]]
