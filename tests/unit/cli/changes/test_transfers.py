@@ -109,3 +109,9 @@ def test_the_cause_of_a_stalled_transfer_is_shown_after_a_delay(
 ) -> None:
     found = kvclient.Transfers(partitions=(), waits=("n2 does not answer",))
     assert transfers.StallDetector(after_s=after_s).why(found) == expected
+
+
+def test_a_progress_line_names_only_the_first_of_many_causes() -> None:
+    found = kvclient.Transfers(partitions=(), waits=tuple("abcde"))
+    shown = transfers.StallDetector(after_s=0).why(found)
+    assert shown == "a; b; and 3 more (see `kvnode transfers`)"

@@ -100,6 +100,13 @@ def test_a_conditional_call_goes_to_the_first_healthy_replica_at_home(home, down
     assert bench.submit(read).connection.node == node
 
 
+def test_a_conditional_call_carries_the_level_of_its_clients_reads():
+    bench = client_in_us()
+    bench.engine.router.consistency = "local"
+    read = bench.submit(ConditionalOperation("default", b"k", ConditionalRequest(Action.READ)))
+    assert (read.consistency, read.connection.node) == ("local", "n1")
+
+
 def test_nodes_of_another_region_keep_their_longer_timeout_after_a_failover():
     bench = client_in_us()
     bench.engine.router.move_to("eu")

@@ -29,7 +29,7 @@ class Cluster:
         self.reply = b"done"
         self.hosts = {member.number: self._host(ring, member.number) for member in ring.members}
         self.replicas = replicas_of(ring, "default", b"k")
-        self.outsider = next(number for number in self.hosts if number not in self.replicas)
+        self.outsider = min(self.hosts, key=self.replicas.__contains__)
 
     def _host(self, ring, number):
         coordinator = SimpleNamespace(is_healthy=lambda n: n not in self.unhealthy, reachable=())
@@ -174,7 +174,7 @@ def test_a_node_that_is_not_a_replica_declines_instead_of_forwarding(cluster):
 
 
 def test_the_home_leaves_a_region_that_has_lost_its_majority():
-    cluster = Cluster(born_in_regions(eu=3, us=4))
+    cluster = Cluster(born_in_regions(eu=3, us=3))
     for failed in cluster.replicas[:2]:
         cluster.unhealthy.add(failed)
         cluster.run(example_once)
