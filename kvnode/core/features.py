@@ -31,11 +31,13 @@ class FeatureLevel(IntEnum):
     """Counters and touches (TTL updates). An older node would treat concurrent increments as a
     conflict, and a touch as an ordinary write.
     """
-    ACK_RANGES = V0_2
-    """Accepts one acknowledgement for a range of consecutive replica writes."""
 
     V0_3 = 3
     """Release 0.3.0."""
+    ACK_RANGES = V0_3
+    """Accepts one acknowledgement for a range of consecutive replica writes. Release 0.2.0 knows
+    ranges too, but can crash if one includes an increment.
+    """
     ENCRYPTED_CURSORS = V0_3
     """Continues a scan from an encrypted cursor."""
     LARGE_COLLECTION_EXCHANGES = V0_3

@@ -245,7 +245,7 @@ class Replication:
                 # The record has only this write's version, so the record's causal context is the
                 # one to return to the client.
                 context = sign_vector(self._cluster_key, write.key, vector_of(applied.encoded))
-                results.append(_new(PutResult, (write.id, context, acked, 0, 0, b"")))
+                results.append(_new(PutResult, (write.id, context, acked, 0, 0, applied.number)))
             else:
                 results.append(self._result(op, write, applied))
         self._ops.answer_writes(op.origin, results)

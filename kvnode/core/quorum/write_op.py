@@ -120,7 +120,7 @@ class WriteOp:
         slot = self._slot_of.get(node, 0)
         return [
             _new(ReplicaWrite, (number, write.key, record, write.deadline_us, kind, index, slot))
-            for number, (write, (record, kind, index, _)) in enumerate(
+            for number, (write, (record, kind, index, _, _)) in enumerate(
                 zip(self.writes, self.applied, strict=True), self.id
             )
         ]

@@ -1,9 +1,8 @@
 """Applies the ordinary puts in a batch from a coordinator, and acknowledges ranges of their ids.
 
 A coordinator gives the writes of a batch consecutive ids, so one reply can acknowledge them all. A
-range contains only ordinary puts: writes that leave the key with a single version that is not a
-counter. Nodes of release 0.2.0 rely on this, and can crash if a range includes a write to a
-counter.
+range contains only ordinary puts: writes that leave the key with the coordinator's single version.
+That includes the states that increments produce.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ def apply_ordinary_puts(
     """Apply and acknowledge the puts that can take the fast path, which decodes no record.
 
     All other writes are yielded in order, for the caller to apply. Without `as_ranges`, each put
-    gets a reply of its own, as nodes of release 0.1.0 require.
+    gets a reply of its own, as nodes before release 0.3.0 require.
     """
     # Each range is [first id, last id, whether any of its records is not yet synced to disk].
     ranges: list[list[int]] = []

@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import NamedTuple, assert_never
 
 from kvnode.core.codes import NEW_WRITES
-from kvnode.core.constants import CONTEXT_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
 from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import (
@@ -77,12 +77,14 @@ from kvnode.core.versions.record import (
 )
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import is_open
+from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Change, Site
 
 _NOTHING = Encoded(b"")
 _DONE, _WRITE = Status.DONE, WriteKind.WRITE  # Looked up once: access to enum members is slow.
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 _accept_encoded = compiled("accept_write")
+_accept_count = compiled("accept_count")
 
 
 class AppliedWrite(NamedTuple):
@@ -96,6 +98,8 @@ class AppliedWrite(NamedTuple):
     """The decoded result of the write. None if the fast path built `encoded` without decoding; the
     record then contains only the new version.
     """
+    number: bytes = b""
+    """The counter's new value, if the fast path applied an increment."""
 
     @staticmethod
     def of(change: Change, encoded: Encoded) -> AppliedWrite:
@@ -243,8 +247,12 @@ class Replica(RecordStore):
         key, operation = write.key, write.operation
         if now < write.deadline_us and self._may_skip_decoding(key):
             partition = self._partition(key)
-            apply, dot = operation.apply_encoded, self._issuer.next(partition)
-            if self.precomputed.done:
+            apply, dot, number = operation.apply_encoded, self._issuer.next(partition), b""
+            if type(operation) is Increment:
+                encoded, number = operation.add_encoded(
+                    write, self._records[key], dot, self.number, self.wall_ms
+                )
+            elif self.precomputed.done:
                 encoded = self.precomputed.call(apply, write, self._records[key], dot, self.number)
             else:
                 encoded = apply(write, self._records[key], dot, self.number)
@@ -252,7 +260,7 @@ class Replica(RecordStore):
                 self.node_clock.add(partition, dot)
                 self._issuer.spend(partition, dot)
                 self._commit_encoded(key, encoded)
-                return _new(AppliedWrite, (encoded[0], _WRITE, 0, None))
+                return _new(AppliedWrite, (encoded[0], _WRITE, 0, None, number))
         mine = self.peek(key)
         if (change := operation.earlier_attempt(write, mine)) is None:
             if write.remote is None:
@@ -560,7 +568,7 @@ class Replica(RecordStore):
             self.precomputed.call(_accept_encoded, *arguments)
             if self.precomputed.done
             else _accept_encoded(*arguments)
-        )
+        ) or _accept_count(*arguments, COUNTER_WRITERS_KEPT)
         if change is None or self.clock.is_too_far(change[3], self.wall_ms):
             return False
         if not self.node_clock.add_new(self._partition(key), _new(Dot, change[1:3])):

@@ -1,6 +1,6 @@
 /* C versions of the hottest functions, for records with one version and contexts without single dots.
 
-   The Python definitions are in kvnode.core.writes.put, kvnode.core.replica.replica,
+   The Python definitions are in kvnode.core.writes, kvnode.core.replica.replica,
    kvnode.core.versions.record, kvnode.core.versions.context and kvnode.core.scan.slices. Each function here
    returns exactly the same result, or None (False for is_valid) to leave the case to Python.
    _fast_record.pyi documents the arguments.
@@ -84,7 +84,7 @@ typedef struct {
     Bytes all;
     size_t entries, end, payload, votes, extra;
     uint64_t actor, counter, timestamp, expires;
-    uint8_t flags;
+    uint8_t flags, type;
 } Single;
 
 static uint64_t hash_of(uint32_t seed, const Bytes *parts, int count) {
@@ -115,7 +115,7 @@ static int bytes_of(PyObject *object, Bytes *found) {
     return 1;
 }
 
-/* Parse and verify a record with one ordinary version and no single dots. Return 0 for any other. */
+/* Parse and verify a record with one version and no single dots. Return 0 for any other. */
 static int parse_single(Bytes key, Bytes all, size_t limit, Single *single) {
     const uint8_t *data = all.at;
     if (all.size < HEAD || data[0] != 1 || data[1] != 1 || data[4] || data[5]) return 0;
@@ -125,7 +125,7 @@ static int parse_single(Bytes key, Bytes all, size_t limit, Single *single) {
     memcpy(&length, data + at + 48, 4); memcpy(&extra, data + at + 54, 2);
     memcpy(&votes, data + end + 8, 2);
     size_t payload = end + VOTE_HEAD + (size_t)VOTE * votes;
-    if (data[at + 53] || votes > VOTES || all.size != payload + extra + length) return 0;
+    if (votes > VOTES || all.size != payload + extra + length) return 0;
     Bytes head[] = {key, {data, end}, {data + end + VOTE_HEAD, payload - end - VOTE_HEAD}};
     Bytes version[] = {key, {data + at, CHECKSUMMED}, {data + payload, all.size - payload}};
     if (hash_of(SEED, head, 3) != word(data + end)) return 0;
@@ -134,9 +134,74 @@ static int parse_single(Bytes key, Bytes all, size_t limit, Single *single) {
     acquire_gil(own);
     if (checksum != word(data + at + CHECKSUMMED)) return 0;
     *single = (Single){all, entries, end, payload, votes, extra, word(data + at), word(data + at + 8),
-                   word(data + at + 16), word(data + at + 40), data[at + 52]};
+                   word(data + at + 16), word(data + at + 40), data[at + 52], data[at + 53]};
     return 1;
 }
+
+/* ---- counters (kvnode.core.versions.types.counter) ---- */
+
+enum { COUNTER = 1, STATE_HEAD = 2, BASE = 44, FOLD = 28, TOTAL = 24 };
+enum { HAS_BASE = 1, HAS_VALUE = 2, HAS_CUT = 4 };
+
+static uint64_t half_word(const uint8_t *at) { uint32_t found; memcpy(&found, at, 4); return found; }
+
+static Bytes value_of(const Single *single) {
+    size_t at = single->payload + single->extra;
+    return (Bytes){single->all.at + at, single->all.size - at};
+}
+
+/* Return the offset of the writers' totals in a state, or 0 if it has a header or is malformed. */
+static size_t totals_at(Bytes state) {
+    uint64_t at = STATE_HEAD;
+    if (state.size < at || state.at[0] != 1) return 0;
+    if (state.at[1] & HAS_BASE) {
+        if (state.size < (at += BASE)) return 0;
+        at += half_word(state.at + at - 4);
+        if (state.at[1] & HAS_CUT) {
+            if (state.size < (at += FOLD)) return 0;
+            at += TOTAL * half_word(state.at + at - 4);
+        }
+    }
+    if (state.size < (at += FOLD)) return 0;
+    return state.size == at + TOTAL * half_word(state.at + at - 4) ? (size_t)at : 0;
+}
+
+/* Whether a version is a counter that is no tombstone and has never been a typed key. */
+static int is_counter(const Single *single) {
+    return single->type == COUNTER && single->flags == EXPLICIT && !single->extra && !single->expires &&
+           totals_at(value_of(single));
+}
+
+/* Whether a counter's state differs from an older one that has increments, and only by further ones. */
+static int has_grown(Bytes state, Bytes old) {
+    size_t at = totals_at(state);
+    if (!at || at != totals_at(old) || at == old.size || memcmp(state.at, old.at, at - 4)) return 0;
+    uint64_t least = word(state.at + at - FOLD);  /* A merge ignores writers below the horizon, and the number 0. */
+    for (size_t each = at; each < state.size; each += TOTAL) {
+        uint64_t writer = word(state.at + each);
+        if (writer < least || (each > at && writer == least) || !word(state.at + each + 8)) return 0;
+        least = writer;
+    }
+    for (size_t from = at; from < old.size; from += TOTAL, at += TOTAL) {
+        while (at < state.size && word(state.at + at) != word(old.at + from)) at += TOTAL;
+        if (at == state.size) return 0;
+        int is_later = word(state.at + at + 8) > word(old.at + from + 8);
+        if (!is_later && memcmp(state.at + at, old.at + from, TOTAL)) return 0;
+    }
+    return state.size != old.size || memcmp(state.at, old.at, old.size);
+}
+
+/* Whether a counter certainly needs no cleanup (kvnode.core.versions.types.counter_cleanup).
+   If so, neither does a state from which it has grown. */
+static int needs_no_cleanup(Bytes state, size_t kept) {
+    size_t at = totals_at(state);
+    if (!at || at == state.size || state.size - at >= TOTAL * kept) return 0;
+    uint8_t has = state.at[1];
+    if (!(has & HAS_BASE)) return 1;
+    return !word(state.at + STATE_HEAD + 24) && (has & HAS_VALUE || !(has & HAS_CUT));
+}
+
+/* ---- a write from its coordinator ---- */
 
 static int is_permanent(const Single *single) { return !single->expires && !(single->flags & TOMBSTONE); }
 
@@ -168,21 +233,23 @@ static int has_seen(const Single *sent, const Single *held) {
     return 1;
 }
 
-static PyObject *accept_write(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+/* Apply a write if both records have this type. `kept` concerns only counters. */
+static PyObject *accept_typed(PyObject *const *args, uint8_t type, size_t kept) {
     Bytes key, stored_bytes, sent_bytes;
     Single held, sent;
-    (void)module;
-    if (count != 5) { PyErr_SetString(PyExc_TypeError, "accept_write() takes 5 arguments"); return NULL; }
     if (!bytes_of(args[0], &key) || !bytes_of(args[2], &sent_bytes)) return NULL;
     uint32_t voter = (uint32_t)PyLong_AsUnsignedLong(args[3]);
     size_t limit = PyLong_AsSize_t(args[4]);
     if (PyErr_Occurred()) return NULL;
-    if (!parse_single(key, sent_bytes, limit, &sent)) return none();
+    if (!parse_single(key, sent_bytes, limit, &sent) || sent.type != type) return none();
+    if (type && !is_counter(&sent)) return none();
     uint64_t before = 0;
-    int permanent = is_permanent(&sent);
+    int permanent = type ? needs_no_cleanup(value_of(&sent), kept) : is_permanent(&sent);
     if (args[1] != Py_None) {
         if (!bytes_of(args[1], &stored_bytes)) return NULL;
         if (!parse_single(key, stored_bytes, limit, &held) || !has_seen(&sent, &held)) return none();
+        if (held.type != type) return none();
+        if (type && !(is_counter(&held) && has_grown(value_of(&sent), value_of(&held)))) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
         before = hash_of(TREE_SEED, parts, 2);
         permanent = permanent && is_permanent(&held);
@@ -212,6 +279,19 @@ static PyObject *accept_write(PyObject *module, PyObject *const *args, Py_ssize_
     Bytes metadata[] = {{to, sent.end}, key};
     return Py_BuildValue("(NKKKKKi)", result, sent.actor, sent.counter, sent.timestamp, before,
                          hash_of(TREE_SEED, metadata, 2), permanent);
+}
+
+static PyObject *accept_write(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    (void)module;
+    if (count != 5) { PyErr_SetString(PyExc_TypeError, "accept_write() takes 5 arguments"); return NULL; }
+    return accept_typed(args, 0, 0);
+}
+
+static PyObject *accept_count(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    (void)module;
+    if (count != 6) { PyErr_SetString(PyExc_TypeError, "accept_count() takes 6 arguments"); return NULL; }
+    size_t kept = PyLong_AsSize_t(args[5]);
+    return PyErr_Occurred() ? NULL : accept_typed(args, COUNTER, kept);
 }
 
 /* ---- a client's write ---- */
@@ -270,6 +350,43 @@ static size_t cover(Entry *entries, size_t count, uint64_t actor, uint64_t count
     return count + 1;
 }
 
+typedef struct {
+    uint64_t actor, counter, timestamp, expires;
+    const uint8_t *id;
+    uint8_t flags, type;
+    Bytes extension, value;
+} NewVersion;
+
+/* Encode a record with one version and its coordinator's vote, and return it as an EncodedChange. */
+static PyObject *encode_change(Bytes key, const Entry *vector, size_t entries, const NewVersion *made,
+                               uint32_t voter, uint64_t before, int permanent) {
+    uint64_t actor = made->actor, counter = made->counter, timestamp = made->timestamp;
+    size_t extra = made->extension.size;
+    Bytes value = made->value;
+    size_t at = HEAD + 16 * entries, end = at + META, payload = end + VOTE_HEAD + VOTE;
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(payload + extra + value.size));
+    if (!result) return NULL;
+    uint8_t *to = (uint8_t *)PyBytes_AsString(result);
+    uint32_t length = (uint32_t)value.size; uint16_t more = (uint16_t)extra, one = 1;
+    const uint8_t head[HEAD] = {1, 1, (uint8_t)entries, (uint8_t)(entries >> 8), 0, 0};
+    memcpy(to, head, HEAD); memcpy(to + HEAD, vector, 16 * entries);
+    memcpy(to + at, &actor, 8); memcpy(to + at + 8, &counter, 8); memcpy(to + at + 16, &timestamp, 8);
+    memcpy(to + at + 24, made->id, ID); memcpy(to + at + 40, &made->expires, 8); memcpy(to + at + 48, &length, 4);
+    to[at + 52] = made->flags; to[at + 53] = made->type; memcpy(to + at + 54, &more, 2);
+    Bytes version[] = {key, {to + at, CHECKSUMMED}, {to + payload, extra + value.size}};
+    PyThreadState *own = release_gil(value.size);
+    memcpy(to + payload, made->extension.at, extra); memcpy(to + payload + extra, value.at, value.size);
+    uint64_t sum = hash_of(SEED, version, 3);
+    acquire_gil(own);
+    memcpy(to + at + CHECKSUMMED, &sum, 8);
+    memcpy(to + end + VOTE_HEAD, &voter, 4); to[end + VOTE_HEAD + 4] = 0;
+    Bytes voted[] = {key, {to, end}, {to + end + VOTE_HEAD, VOTE}};
+    sum = hash_of(SEED, voted, 3);
+    memcpy(to + end, &sum, 8); memcpy(to + end + 8, &one, 2);
+    Bytes metadata[] = {{to, end}, key};
+    return Py_BuildValue("(NKKKKKi)", result, actor, counter, timestamp, before, hash_of(TREE_SEED, metadata, 2), permanent);
+}
+
 static PyObject *apply_put(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes key, stored_bytes, id, value;
     Single held = {.actor = 0};
@@ -290,7 +407,7 @@ static PyObject *apply_put(PyObject *module, PyObject *const *args, Py_ssize_t c
     if ((size_t)PyDict_Size(args[2]) > limit) return none();
     if (args[1] != Py_None) {
         if (!bytes_of(args[1], &stored_bytes)) return NULL;
-        if (!parse_single(key, stored_bytes, limit, &held)) return none();
+        if (!parse_single(key, stored_bytes, limit, &held) || held.type) return none();
         if ((extra = encode_replaced(id.at, flags & EXPLICIT, &held, replaced)) < 0) return none();
         is_replaced = !(flags & EXPLICIT) && held.timestamp < timestamp;
         entries = held.entries;
@@ -310,28 +427,53 @@ static PyObject *apply_put(PyObject *module, PyObject *const *args, Py_ssize_t c
     entries = cover(vector, entries, actor, counter);
     if (PyErr_Occurred()) return NULL;
     if (entries > limit || !is_replaced) return none();
-    size_t at = HEAD + 16 * entries, end = at + META, payload = end + VOTE_HEAD + VOTE;
-    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(payload + extra + value.size));
-    if (!result) return NULL;
-    uint8_t *to = (uint8_t *)PyBytes_AsString(result);
-    uint32_t length = (uint32_t)value.size; uint16_t more = (uint16_t)extra, one = 1;
-    const uint8_t head[HEAD] = {1, 1, (uint8_t)entries, (uint8_t)(entries >> 8), 0, 0};
-    memcpy(to, head, HEAD); memcpy(to + HEAD, vector, 16 * entries);
-    memcpy(to + at, &actor, 8); memcpy(to + at + 8, &counter, 8); memcpy(to + at + 16, &timestamp, 8);
-    memcpy(to + at + 24, id.at, ID); memcpy(to + at + 40, &expires, 8); memcpy(to + at + 48, &length, 4);
-    to[at + 52] = flags; to[at + 53] = 0; memcpy(to + at + 54, &more, 2);
-    Bytes version[] = {key, {to + at, CHECKSUMMED}, {to + payload, (size_t)extra + value.size}};
-    PyThreadState *own = release_gil(value.size);
-    memcpy(to + payload, replaced, (size_t)extra); memcpy(to + payload + extra, value.at, value.size);
-    uint64_t sum = hash_of(SEED, version, 3);
-    acquire_gil(own);
-    memcpy(to + at + CHECKSUMMED, &sum, 8);
-    memcpy(to + end + VOTE_HEAD, &voter, 4); to[end + VOTE_HEAD + 4] = 0;
-    Bytes voted[] = {key, {to, end}, {to + end + VOTE_HEAD, VOTE}};
-    sum = hash_of(SEED, voted, 3);
-    memcpy(to + end, &sum, 8); memcpy(to + end + 8, &one, 2);
-    Bytes metadata[] = {{to, end}, key};
-    return Py_BuildValue("(NKKKKKi)", result, actor, counter, timestamp, before, hash_of(TREE_SEED, metadata, 2), permanent);
+    NewVersion version = {actor, counter, timestamp, expires, id.at, flags, 0, {replaced, (size_t)extra}, value};
+    return encode_change(key, vector, entries, &version, voter, before, permanent);
+}
+
+static PyObject *counter_state(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    Bytes key, data;
+    Single single;
+    (void)module;
+    if (count != 3) { PyErr_SetString(PyExc_TypeError, "counter_state() takes 3 arguments"); return NULL; }
+    if (!bytes_of(args[0], &key) || !bytes_of(args[1], &data)) return NULL;
+    size_t limit = PyLong_AsSize_t(args[2]);
+    if (PyErr_Occurred()) return NULL;
+    if (!parse_single(key, data, limit, &single) || !is_counter(&single)) return none();
+    Bytes state = value_of(&single);
+    return copy_bytes(state.at, state.size);
+}
+
+static PyObject *apply_count(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    Bytes key, stored_bytes, state;
+    Single held;
+    (void)module;
+    if (count != 9) { PyErr_SetString(PyExc_TypeError, "apply_count() takes 9 arguments"); return NULL; }
+    if (!bytes_of(args[0], &key) || !bytes_of(args[2], &state)) return NULL;
+    uint64_t timestamp = PyLong_AsUnsignedLongLong(args[3]), before = 0;
+    uint64_t actor = PyLong_AsUnsignedLongLong(args[4]), counter = PyLong_AsUnsignedLongLong(args[5]);
+    uint32_t voter = (uint32_t)PyLong_AsUnsignedLong(args[6]);
+    size_t limit = PyLong_AsSize_t(args[7]), kept = PyLong_AsSize_t(args[8]), entries = 0;
+    if (PyErr_Occurred()) return NULL;
+    if (limit > ENTRIES) return none();
+    Entry vector[ENTRIES + 1];
+    if (args[1] != Py_None) {
+        if (!bytes_of(args[1], &stored_bytes)) return NULL;
+        if (!parse_single(key, stored_bytes, limit, &held) || !is_ordered(&held)) return none();
+        if (!is_counter(&held) || !has_grown(state, value_of(&held))) return none();
+        entries = held.entries;
+        memcpy(vector, held.all.at + HEAD, 16 * entries);
+        Bytes parts[] = {{held.all.at, held.end}, key};
+        before = hash_of(TREE_SEED, parts, 2);
+    }
+    if ((entries = cover(vector, entries, actor, counter)) > limit) return none();
+    uint8_t id[ID];  /* the dot, big-endian */
+    for (int each = 0; each < 8; each++) {
+        id[7 - each] = (uint8_t)(actor >> 8 * each);
+        id[15 - each] = (uint8_t)(counter >> 8 * each);
+    }
+    NewVersion version = {actor, counter, timestamp, 0, id, EXPLICIT, COUNTER, {id, 0}, state};
+    return encode_change(key, vector, entries, &version, voter, before, needs_no_cleanup(state, kept));
 }
 
 static PyObject *is_valid(PyObject *module, PyObject *const *args, Py_ssize_t count) {
@@ -355,7 +497,7 @@ static PyObject *visible_value(PyObject *module, PyObject *const *args, Py_ssize
     if (!bytes_of(args[0], &key) || !bytes_of(args[1], &data)) return NULL;
     size_t limit = PyLong_AsSize_t(args[2]);
     if (PyErr_Occurred()) return NULL;
-    if (!parse_single(key, data, limit, &single)) return none();
+    if (!parse_single(key, data, limit, &single) || single.type) return none();
     size_t value = single.payload + single.extra;
     Bytes metadata[] = {{data.at, single.end}};
     PyObject *found = copy_bytes(data.at + value, data.size - value);
@@ -557,6 +699,9 @@ static PyMethodDef methods[] = {
     {"is_valid", (PyCFunction)(void (*)(void))is_valid, METH_FASTCALL, "Verify a record's checksums."},
     {"accept_write", (PyCFunction)(void (*)(void))accept_write, METH_FASTCALL, "Apply a write at a replica."},
     {"apply_put", (PyCFunction)(void (*)(void))apply_put, METH_FASTCALL, "Apply a write at its coordinator."},
+    {"counter_state", (PyCFunction)(void (*)(void))counter_state, METH_FASTCALL, "Extract a counter's state."},
+    {"accept_count", (PyCFunction)(void (*)(void))accept_count, METH_FASTCALL, "Apply increments at a replica."},
+    {"apply_count", (PyCFunction)(void (*)(void))apply_count, METH_FASTCALL, "Store a counter's next state."},
     {NULL, NULL, 0, NULL}};
 static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, "_fast_record", NULL, -1, methods, NULL, NULL, NULL, NULL};
 PyMODINIT_FUNC PyInit__fast_record(void) { return PyModule_Create(&module); }

@@ -1,6 +1,7 @@
 """The functions of _fast_record.c. Each returns None for a case that Python must handle.
 
-`limit` is always the maximum number of entries in a causal context.
+`limit` is always the maximum number of entries in a causal context, and `kept` is
+`COUNTER_WRITERS_KEPT`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,7 +12,7 @@ _Change = tuple[bytes, int, int, int, int, int, int]
 """See kvnode.core.versions.record.EncodedChange."""
 
 def is_valid(key: bytes, data: bytes, limit: int, /) -> bool:
-    """Return whether this is a record with one ordinary version and correct checksums."""
+    """Return whether this is a record with one version and correct checksums."""
 
 def visible_value(
     key: bytes, data: bytes, limit: int, /
@@ -53,6 +54,28 @@ def apply_put(
 
     `flags` are those of the new version (kvnode.core.versions.layout).
     """
+
+def counter_state(key: bytes, data: bytes, limit: int, /) -> bytes | None:
+    """Verify a record, and return its encoded state if it is a counter without a header."""
+
+def accept_count(
+    key: bytes, stored: bytes | None, sent: bytes, voter: int, limit: int, kept: int, /
+) -> _Change | None:
+    """Do as `accept_write`, for a counter whose state only adds increments to the stored one."""
+
+def apply_count(
+    key: bytes,
+    stored: bytes | None,
+    state: bytes,
+    timestamp: int,
+    actor: int,
+    counter: int,
+    voter: int,
+    limit: int,
+    kept: int,
+    /,
+) -> _Change | None:
+    """Return the coordinator's new record, if `state` only adds increments to the stored one."""
 
 def filter_slice(
     pairs: Sequence[tuple[bytes, bytes]], head: bytes, is_plain: bool, /

@@ -85,7 +85,7 @@ The fields are, in order:
 - the new record;
 - the actor, counter and timestamp of the new record's only version;
 - the hashes of the old record (0 if there was none) and the new record, for the hash trees;
-- True if neither record is a tombstone or has an expiry.
+- True if neither record is a tombstone, has an expiry or can need cleanup.
 """
 
 

@@ -41,13 +41,18 @@ def known_count(write: ClientWrite, record: Record) -> tuple[CounterState, bool]
     ), write.remote.is_complete
 
 
-def with_count(write: ClientWrite, record: Record, count: CounterState, site: Site) -> Change:
-    """Return the change that replaces a record's versions with this counter state.
+def stamp_of(write: ClientWrite, count: CounterState) -> int:
+    """Return the timestamp of the version that stores a counter's new state.
 
     A counting field of a hash keeps the timestamp at which it began. An increment that races with
     the hash's deletion therefore cannot bring the old count back.
     """
-    stamp = count.base.stamp if count.base is not None and is_member(write.key) else write.timestamp
+    return count.base.stamp if count.base is not None and is_member(write.key) else write.timestamp
+
+
+def with_count(write: ClientWrite, record: Record, count: CounterState, site: Site) -> Change:
+    """Return the change that replaces a record's versions with this counter state."""
+    stamp = stamp_of(write, count)
     return with_state(write.key, record, COUNTER, COUNTER.encoded(count), stamp, site)
 
 

@@ -12,13 +12,15 @@ missed a write that already set one.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvnode.core.constants import EXPIRES_MS_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT, EXPIRES_MS_MAX
 from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import is_member
-from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.dvvset import Dot, Record
+from kvnode.core.versions.record import EncodedChange, compiled
 from kvnode.core.versions.types.counter import (
     CLOSED_ID,
     COUNTER,
@@ -30,7 +32,7 @@ from kvnode.core.versions.types.counter import (
     merge,
 )
 from kvnode.core.versions.types.table import type_of
-from kvnode.core.writes.counters import known_count, merged_count, with_count
+from kvnode.core.writes.counters import known_count, merged_count, stamp_of, with_count
 from kvnode.core.writes.operation import (
     Change,
     ClientWrite,
@@ -41,6 +43,11 @@ from kvnode.core.writes.operation import (
 )
 from kvproto.counter_writers import writer_end_ms
 from kvproto.typed_keys import wrong_type
+
+_split = struct.Struct(">QQ").unpack
+"""Splits an increment's write id into the writer's id and the increment's sequence number."""
+_counter_state = compiled("counter_state")
+_count_encoded = compiled("apply_count")
 
 
 def has_ended(writer: int, now_ms: int) -> bool:
@@ -79,7 +86,8 @@ class Increment(Operation):
 
     def suspect(self, write_id: bytes) -> None:
         """Set `suspect_writer`, unless this is the writer's first increment."""
-        writer, number = _split(write_id)
+        # The id's length has not been validated yet.
+        writer, number = int.from_bytes(write_id[:8]), int.from_bytes(write_id[8:])
         self.suspect_writer = writer if number > 1 else 0
 
     def outcome_without_write(self, remote: Record, now_ms: int) -> WriteOutcome | None:
@@ -103,21 +111,42 @@ class Increment(Operation):
         count = COUNTER.state_of(record.versions)
         if count.header is not None and count.ruling_header() is not None:
             return True
-        return self._restarts(count, now_ms) or self._sets_expiry(write, count)
+        return self._changes_base(write, count, now_ms)
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
         """Store the writer's new running total, unless the counter has a later total from that
         writer.
         """
-        writer, number = _split(write.write_id)
-        if has_ended(writer, site.now_ms):
+        if has_ended(_split(write.write_id)[0], site.now_ms):
             raise InvalidWrite(WRITER_HAS_ENDED)
-        count = self._rebased(write, record, site.now_ms)
-        try:
-            count = count.add(writer, WriterTotal(number, int(self.value)))
-        except NotCountable as exc:
-            raise InvalidWrite(str(exc)) from exc
+        count = self._added(write, self._rebased(write, record, site.now_ms))
         return with_count(write, record, count, site)
+
+    def add_encoded(
+        self, write: ClientWrite, stored: bytes | None, dot: Dot, voter: int, now_ms: int
+    ) -> tuple[EncodedChange | None, bytes]:
+        """Do as `apply_encoded`, for an increment that only raises its writer's total. Also return
+        the counter's new value.
+
+        Raises:
+            InvalidWrite: The counter cannot be incremented.
+        """
+        if write.remote or self.suspect_writer or has_ended(_split(write.write_id)[0], now_ms):
+            return None, b""
+        if stored is None and not self.expires_ms and not is_member(write.key):
+            count = COUNTER.empty
+        elif stored and (state := _counter_state(write.key, stored, CONTEXT_ENTRIES_MAX)):
+            count = COUNTER.decode(state)
+            if not count.totals.of or self._changes_base(write, count, now_ms):
+                return None, b""
+        else:
+            return None, b""
+        count = self._added(write, count)
+        state, stamp = COUNTER.encode(count), stamp_of(write, count)
+        change = _count_encoded(
+            write.key, stored, state, stamp, *dot, voter, CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
+        )
+        return change, b"%d" % count.number()
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
@@ -139,6 +168,18 @@ class Increment(Operation):
             latest=known.number if known is not None and is_overtaken else 0,
             number=b"%d" % count.number(),
         )
+
+    def _added(self, write: ClientWrite, count: CounterState) -> CounterState:
+        writer, number = _split(write.write_id)
+        try:
+            return count.add(writer, WriterTotal(number, int(self.value)))
+        except NotCountable as exc:
+            raise InvalidWrite(str(exc)) from exc
+
+    def _changes_base(self, write: ClientWrite, count: CounterState, now_ms: int) -> bool:
+        if count.base is None and not self.expires_ms:
+            return False
+        return self._restarts(count, now_ms) or self._sets_expiry(write, count)
 
     def _rebased(self, write: ClientWrite, record: Record, now_ms: int) -> CounterState:
         """Return the counter state to which the increment is added, after restarting an expired or
@@ -186,8 +227,3 @@ class Increment(Operation):
         writer, number = _split(write.write_id)
         known = count.totals.of.get(writer)
         return known is None or known.number < number
-
-
-def _split(write_id: bytes) -> tuple[int, int]:
-    """Split an increment's write id into the writer's id and the increment's sequence number."""
-    return int.from_bytes(write_id[:8], "big"), int.from_bytes(write_id[8:], "big")

@@ -24,7 +24,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import DamagedRecord, decode
-from kvnode.core.writes import put
+from kvnode.core.writes import increment, put
 from kvnode.lifecycle import store_completeness
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage import rebuild
@@ -90,6 +90,8 @@ _WITHOUT_C = [
     (module, name, lambda *_: None)
     for module, name in (
         (replica, "_accept_encoded"),
+        (replica, "_accept_count"),
+        (increment, "_count_encoded"),
         (put, "_put_encoded"),
         (records, "_is_valid"),
     )

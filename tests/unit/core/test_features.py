@@ -12,7 +12,7 @@ def test_members_below_the_level_of_a_feature_lack_it() -> None:
     levels.record(3, FeatureLevel.V0_2)
     assert levels.lacking(FeatureLevel.COUNTERS, MEMBERS) == ["n2"]
     assert levels.lacking(FeatureLevel.ENCRYPTED_CURSORS, MEMBERS) == ["n2", "n3"]
-    assert [levels.supports(node, FeatureLevel.ACK_RANGES) for node in (2, 3)] == [False, True]
+    assert [levels.supports(node, FeatureLevel.COUNTERS) for node in (2, 3)] == [False, True]
 
 
 def test_caller_chooses_the_level_of_peers_that_have_announced_none() -> None:

@@ -39,6 +39,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from operator import attrgetter
 from typing import NamedTuple
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
@@ -57,6 +58,8 @@ _HEAD = struct.Struct("<BB")
 _PUT = struct.Struct("<Q16sQQI")
 _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
+_total_of = attrgetter("total")
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 _DIGITS_MAX = 40
 _DECODED_MAX = 16
 """How many decoded states are cached. One write needs the same two states several times."""
@@ -97,7 +100,7 @@ class WriterTotals(NamedTuple):
 
     def sum(self) -> int:
         """Return the sum of all writers' totals, including those of expired writers."""
-        return self.folded + sum(each.total for each in self.of.values())
+        return sum(map(_total_of, self.of.values()), self.folded)
 
     def fold(self, horizon: int) -> WriterTotals:
         """Return a copy in which the totals of all writers with ids below `horizon` are replaced by
@@ -215,7 +218,8 @@ class CounterState(NamedTuple):
 
         A put of something other than a number counts as 0.
         """
-        base = self.base or _NO_BASE
+        if (base := self.base) is None:
+            return self.totals.sum()
         start = _number(base.value) if base.value else 0
         return (start or 0) + self.totals.sum() - self.cut().sum()
 
@@ -259,7 +263,8 @@ class CounterState(NamedTuple):
             )
         if known is not None and known.number >= total.number:
             return self
-        return CounterState(base, totals._replace(of={**totals.of, writer: total}), self.header)
+        totals = _new(WriterTotals, ({**totals.of, writer: total}, totals.horizon, totals.folded))
+        return _new(CounterState, (base, totals, self.header))
 
     def put(self, base: CounterBase) -> CounterState:
         """Return the state after a put or delete that resets all increments in this state."""
@@ -329,7 +334,7 @@ def decode(data: bytes) -> CounterState:
             cut, at = _unpack(data, at)
         base = CounterBase(stamp, write_id, value, expires_ms, cut, has & _SURE != 0, touched)
     totals, at = _unpack(data, at)
-    return CounterState(base, totals, headers.decode(data, at) if at < len(data) else None)
+    return _new(CounterState, (base, totals, headers.decode(data, at) if at < len(data) else None))
 
 
 def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase | None:
@@ -391,7 +396,7 @@ _NONE = WriterTotal(0, 0)
 def _pack(totals: WriterTotals) -> bytes:
     folded = totals.folded.to_bytes(16, "little", signed=True)
     head = _FOLD.pack(totals.horizon, folded, len(totals.of))
-    entries = (_TOTAL.pack(writer, *totals.of[writer]) for writer in sorted(totals.of))
+    entries = [_TOTAL.pack(writer, *total) for writer, total in sorted(totals.of.items())]
     return b"".join((head, *entries))
 
 
@@ -399,8 +404,8 @@ def _unpack(data: bytes, at: int) -> tuple[WriterTotals, int]:
     horizon, folded, count = _FOLD.unpack_from(data, at)
     at += _FOLD.size
     end = at + count * _TOTAL.size
-    of = {writer: WriterTotal(*total) for writer, *total in _TOTAL.iter_unpack(data[at:end])}
-    return WriterTotals(of, horizon, int.from_bytes(folded, "little", signed=True)), end
+    of = {entry[0]: _new(WriterTotal, entry[1:]) for entry in _TOTAL.iter_unpack(data[at:end])}
+    return _new(WriterTotals, (of, horizon, int.from_bytes(folded, "little", signed=True))), end
 
 
 def _number(value: bytes) -> int | None:

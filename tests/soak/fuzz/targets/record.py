@@ -23,6 +23,7 @@ from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.dvvset import check as check_invariants
 from kvnode.core.versions.layout import CHECKSUMMED, META, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord
+from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
 from tests.soak.fuzz.inputs import fields, joined
 from tests.support.core.c_writes import c_accept, c_put
 from tests.unit.core.builders import KEY, put, record, stamp, tombstone, version, write_id
@@ -37,12 +38,18 @@ def seeds():
         WriteIdentity(write_id("a1"), False), [WriteIdentity(write_id("other"), False)], []
     )
     many_votes = tuple((owner, "a2") for owner in range(10, 10 + VOTES_MAX))
+    count = CounterState().add(1, WriterTotal(1, 5)).put(CounterBase(1, bytes(16), b"7"))
+    counts = {"a1": count, "a2": count.add(2, WriterTotal(1, 1))}
     states = [
         record(version("a1", extension=memory), votes=((1, "a1"),)),
         record(version("a2", expires_ms=77), votes=((1, "a2"), (3, "a2"))),
         record(tombstone("a3", 5), seen=Context({1: 3, 2: 1, 3: 9})),
         record(version("a1"), version("b1"), votes=((2, "b1"),)),
         record(version("a2"), votes=many_votes),
+        *(
+            record(version(dot, COUNTER.encode(each), type_tag=COUNTER.tag, is_explicit=True))
+            for dot, each in counts.items()
+        ),
     ]
     encoded = [b"", *(records.encode(KEY, state) for state in states)]
     request = _PUT.pack(write_id("new"), stamp(9), 0, False, 2, 20, 2) + _PAIR.pack(1, 1)
@@ -99,6 +106,7 @@ def _check_writing(key, held, sent, request):
     )
     # C must survive any input, and must agree with Python on the records that nodes can create.
     accepted = replica._accept_encoded(key, held, sent, owner, CONTEXT_ENTRIES_MAX)
+    accepted = accepted or replica._accept_count(key, held, sent, owner, CONTEXT_ENTRIES_MAX, 8)
     if accepted is not None:
         records._check_head(key, accepted[0])
     pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]

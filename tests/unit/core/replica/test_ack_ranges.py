@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
+from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWriteReply, Status
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
@@ -11,9 +14,10 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
-from kvnode.core.versions.types.counter import CounterState
-from kvnode.core.versions.types.counter import encode as encode_counter
+from kvnode.core.writes.increment import Increment
+from kvproto.counter_writers import first_writer_id
 from tests.support.core.c_writes import needs_c
+from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import NOW, WALL_MS, at, record, replica_write, topology, version
 
 pytestmark = needs_c
@@ -61,8 +65,15 @@ def test_write_with_id_zero_is_left_to_the_caller() -> None:
     assert applied(write(0, id=0), write(1, id=1)) == ([write(0, id=0)], [done(1)])
 
 
-def test_write_to_a_counter_is_never_part_of_a_range() -> None:
-    """A coordinator of version 0.2.0 would complete it outside a turn, and could crash."""
-    counter = record(version("b2", encode_counter(CounterState()), key=KEYS[1], type_tag=1))
-    increment = write(1, record=encode(KEYS[1], counter))
-    assert applied(write(0), increment, write(2)) == ([increment], [done(10), done(12)])
+@pytest.mark.parametrize(("level", "replies"), [(FeatureLevel.V0_2, 4), (FeatureLevel.V0_3, 1)])
+def test_increments_share_an_acknowledgement_unless_the_coordinator_could_crash(level, replies):
+    cluster = Cluster(3)
+    cluster.hold(lambda sender, receiver, message: type(message) is ReplicaWrite)
+    cluster[2].node.peer_levels.record(1, level)
+    write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
+    writes = [cluster.write_request(Increment(b"1"), key, write_id=write_id) for key in KEYS]
+    cluster.send(*writes, to=1)
+    cluster.deliver()
+    cluster.turn(2, PeerRequests(1, sorted(set(cluster.messages(ReplicaWrite)))))
+    cluster.deliver()
+    assert len(cluster.messages(ReplicaWriteReply)) == replies + 1  # One is the coordinator's own.
