@@ -39,14 +39,8 @@ class Grantor(Protocol):
         """Release or cancel a request."""
 
 
-@dataclass(slots=True, eq=False)
-class _Part:
-    node: int
-    modes: Modes
-    continues: bool = False
-    """Whether the previous part is at the same node."""
-    sent: tuple[Grantor, LatchRequest] | None = None
-    is_granted: bool = False
+_Part: TypeAlias = tuple[int, Modes, bool]
+"""A node, the latches to take there, and whether the previous part is at the same node."""
 
 
 @dataclass(slots=True, eq=False)
@@ -56,6 +50,8 @@ class Hold:
     wanted: Wanted
     overtakes: bool
     parts: list[_Part]
+    sent: list[tuple[Grantor, LatchRequest]]
+    """The requests for the first parts. The remaining parts are not requested at the moment."""
     on_granted: Callable[[], None] | None = None
     """The caller sets this if it has to wait. It must only schedule work."""
     is_granted: bool = False
@@ -81,7 +77,7 @@ class Latches:
         self._number, self._current_topology, self._levels = number, topology, levels
         self._grantors: dict[int, Grantor] = {number: self.table}
         self._is_suspect = {number: False}
-        self._unanswered: dict[int, tuple[Hold, _Part]] = {}
+        self._unanswered: dict[int, tuple[Hold, LatchRequest]] = {}
         self._quorums: dict[tuple[str, int], LatchQuorum] = {}
         self._last_id = 0
         self.refresh()
@@ -90,11 +86,11 @@ class Latches:
         """Begin to take latches. Pass `overtakes` if the command holds others already."""
         if self._topology is not self._current_topology():
             self.refresh()
-        hold = Hold(wanted, overtakes, [])
+        hold = Hold(wanted, overtakes, [], [])
         self.holds[hold] = None
         hold.parts = parts = self._plan(hold, ())
         for part in parts:
-            if part.continues or self._request(hold, part, waits=part is parts[-1]) is False:
+            if part[2] or not self._request(hold, part, waits=part is parts[-1]):
                 break
         self._advance(hold)
         return hold
@@ -102,23 +98,24 @@ class Latches:
     def release(self, hold: Hold) -> None:
         """Release a hold's latches, or stop waiting for them."""
         del self.holds[hold]
-        self._withdraw(hold.parts)
+        self._withdraw(hold.sent)
 
     # ---- events ----------------------------------------------------------------------------
 
     def on_granted(self, request_id: int) -> None:
         """Handle a replica's grant. That of a request which was withdrawn is ignored."""
         if (found := self._unanswered.pop(request_id, None)) is not None:
-            hold, part = found
-            part.is_granted = True
+            hold, request = found
+            request.is_granted = True
             self._advance(hold)
 
     def on_refused(self, request_id: int) -> None:
         """Handle a replica's refusal of a request that does not wait."""
         if (found := self._unanswered.pop(request_id, None)) is not None:
-            hold, part = found
-            part.sent = None
-            self._withdraw(hold.parts[hold.parts.index(part) :])
+            hold, request = found
+            place = [each for _, each in hold.sent].index(request)
+            hold.sent, later = hold.sent[:place], hold.sent[place + 1 :]
+            self._withdraw(later)
             self._advance(hold)
 
     def on_peer_reachable(self, node: int, link: Grantor, *, is_suspect: bool) -> None:
@@ -149,14 +146,17 @@ class Latches:
         """Wait for the first part that is missing, or grant the hold."""
         if hold.is_outdated:
             hold.is_outdated = False
-            parts = self._plan(hold, {part.node for part in hold.parts})
+            parts = self._plan(hold, {node for node, _, _ in hold.parts})
             (self._supplement if hold.is_granted else self._switch)(hold, parts)
         if hold.is_granted:
             return
-        for part in hold.parts:
-            if part.sent is None:
-                self._request(hold, part, waits=True)
-            if not part.is_granted:
+        sent = hold.sent
+        for _, request in sent:
+            if not request.is_granted:
+                return
+        while len(sent) < len(hold.parts):
+            self._request(hold, hold.parts[len(sent)], waits=True)
+            if not sent[-1][1].is_granted:
                 return
         hold.is_granted = True
         self.without_majority += hold.lacks_majority
@@ -167,43 +167,44 @@ class Latches:
         """Give a waiting hold new parts, and keep those before the first difference."""
         kept = 0
         for old, new in zip(hold.parts, parts, strict=False):
-            if (old.node, old.modes) != (new.node, new.modes):
+            if old != new:
                 break
             kept += 1
-        dropped, hold.parts = hold.parts[kept:], hold.parts[:kept] + parts[kept:]
+        hold.parts, hold.sent, dropped = parts, hold.sent[:kept], hold.sent[kept:]
         self._withdraw(dropped)
 
     def _supplement(self, hold: Hold, parts: list[_Part]) -> None:
         """Request the latches that a running command now lacks. It does not wait for them."""
-        self._withdraw([part for part in hold.parts if part.node not in self._grantors])
-        hold.parts = [part for part in hold.parts if part.sent is not None]
-        had = {(part.node, name) for part in hold.parts for name in part.modes}
-        for part in parts:
-            part.modes = {n: mode for n, mode in part.modes.items() if (part.node, n) not in had}
-            if part.modes:
-                hold.parts.append(part)
-                self._request(hold, part, waits=True)
+        for place in reversed(range(len(hold.parts))):
+            if hold.parts[place][0] not in self._grantors:
+                del hold.parts[place]
+                self._withdraw([hold.sent.pop(place)])
+        had = {(node, name) for node, modes, _ in hold.parts for name in modes}
+        for node, modes, continues in parts:
+            if lacking := {name: mode for name, mode in modes.items() if (node, name) not in had}:
+                hold.parts.append((node, lacking, continues))
+                self._request(hold, hold.parts[-1], waits=True)
 
-    def _request(self, hold: Hold, part: _Part, *, waits: bool) -> bool | None:
+    def _request(self, hold: Hold, part: _Part, *, waits: bool) -> bool:
+        """Request a hold's next part. Return False if it is refused at once."""
+        node, modes, continues = part
         self._last_id += 1
-        overtakes = hold.overtakes or hold.is_granted or part.continues
-        request = LatchRequest(self._last_id, part.modes, waits, overtakes, self.on_granted)
-        grantor = self._grantors[part.node]
-        if is_granted := grantor.request(request):
-            part.sent, part.is_granted = (grantor, request), True
-        elif waits or is_granted is None:
-            part.sent = grantor, request
-            self._unanswered[request.id] = hold, part
-        return is_granted
+        overtakes = hold.overtakes or hold.is_granted or continues
+        request = LatchRequest(self._last_id, modes, waits, overtakes, self.on_granted)
+        grantor = self._grantors[node]
+        if not (is_granted := grantor.request(request)):
+            if is_granted is False and not waits:
+                return False
+            self._unanswered[request.id] = hold, request
+        hold.sent.append((grantor, request))
+        return True
 
-    def _withdraw(self, parts: list[_Part]) -> None:
-        sent = []
-        for part in parts:
-            if part.sent is not None:
-                sent.append(part.sent)
-                self._unanswered.pop(part.sent[1].id, None)
-                part.sent, part.is_granted = None, False
-        for grantor, request in reversed(sent):  # A release can call back, so these come last.
+    def _withdraw(self, sent: list[tuple[Grantor, LatchRequest]]) -> None:
+        """Release or cancel requests, and empty their list."""
+        for _, request in sent:
+            self._unanswered.pop(request.id, None)
+        while sent:  # A release can call back, so these come last.
+            grantor, request = sent.pop()
             grantor.release(request)
 
     # ---- choosing the parts ----------------------------------------------------------------
@@ -236,9 +237,9 @@ def _in_order(by_node: dict[int, Modes]) -> list[_Part]:
     parts = []
     for node in sorted(by_node):
         if len(modes := by_node[node]) <= PART_LATCHES_MAX:
-            parts.append(_Part(node, modes))
+            parts.append((node, modes, False))
             continue
         items = sorted(modes.items())
         for at in range(0, len(items), PART_LATCHES_MAX):
-            parts.append(_Part(node, dict(items[at : at + PART_LATCHES_MAX]), continues=at > 0))  # noqa: PERF401
+            parts.append((node, dict(items[at : at + PART_LATCHES_MAX]), at > 0))  # noqa: PERF401
     return parts

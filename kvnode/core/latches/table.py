@@ -47,8 +47,9 @@ class LatchTable:
     """The latches of one replica."""
 
     def __init__(self) -> None:
-        self._held: dict[int, tuple[int, int]] = {}
-        """For each latch that is held, its mode and the number of its holders."""
+        self._held: Modes = {}
+        self._sharers: dict[int, int] = {}
+        """For each latch that has several holders, their number beyond the first."""
         self._queues: dict[int, OrderedDict[LatchRequest, None]] = {}
 
     @property
@@ -72,12 +73,13 @@ class LatchTable:
         """Release a request's latches or stop its waiting, and grant the requests that are next."""
         if request.is_granted:
             for name in request.modes:
-                mode, holders = self._held.pop(name)
-                if holders > 1:
-                    self._held[name] = mode, holders - 1
+                if name not in self._sharers:
+                    del self._held[name]
+                elif others := self._sharers.pop(name) - 1:
+                    self._sharers[name] = others
         elif request.waits:
             self._leave_queues(request)
-        if self._queues:
+        if self._queues and not self._queues.keys().isdisjoint(request.modes):
             for granted in self._grant_waiters([*request.modes]):
                 granted.on_granted(granted.id)
 
@@ -103,9 +105,9 @@ class LatchTable:
         return granted
 
     def _is_grantable(self, request: LatchRequest) -> bool:
-        for name, mode in request.modes.items():
+        for name in request.modes:
             is_held = name in self._held
-            if is_held and not can_share(mode, self._held[name][0]):
+            if is_held and not can_share(request.modes[name], self._held[name]):
                 return False
             is_behind = name in self._queues and next(iter(self._queues[name])) is not request
             if is_behind and (is_held or not request.overtakes):
@@ -113,9 +115,12 @@ class LatchTable:
         return True
 
     def _grant(self, request: LatchRequest) -> None:
-        request.is_granted, held = True, self._held
-        for name, mode in request.modes.items():
-            held[name] = mode, held[name][1] + 1 if name in held else 1
+        request.is_granted = True
+        for name in request.modes:
+            if name in self._held:
+                self._sharers[name] = self._sharers.get(name, 0) + 1
+            else:
+                self._held[name] = request.modes[name]
 
     def _leave_queues(self, request: LatchRequest) -> None:
         for name in request.modes:

@@ -16,7 +16,8 @@ from typing import Any
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
-from kvnode.redis.procedures.steps import AsNode, Steps, Traced
+from kvnode.redis.procedures.latch_waits import LatchWaits
+from kvnode.redis.procedures.steps import AsNode, LatchWait, Steps, Traced
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import (
@@ -98,6 +99,10 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._batches: dict[int, _Batch] = {}
         """The batches that have not been started, by the identity of their `Caller`."""
+        self._latch_waits = LatchWaits(self._wake)
+        self._woken: list[_Run] = []
+        """The runs whose wait for latches has ended. They continue before the batches start."""
+        self._is_scheduled = False
         self._tasks: set[asyncio.Future[Any]] = set()
         self.running = 0
         """The number of generators that have not returned."""
@@ -122,12 +127,12 @@ class Driver:
         else:
             if type(step) is list:
                 self._enqueue(run, step, run.caller)
+            elif type(step) is LatchWait:
+                self._latch_waits.add(step, run)
             elif type(step) is AsNode:
                 self._enqueue(run, step.requests, THIS_NODE)
             elif type(step) is Traced:
                 self._enqueue(run, step.requests, run.caller._replace(trace=step.trace))
-            elif isinstance(step, asyncio.Future):
-                step.add_done_callback(partial(self._on_awaited, run))
             else:
                 self._await(run, step)
             return
@@ -138,18 +143,32 @@ class Driver:
         assert requests, "a step needs at least one request"
         if run.caller.consistency or run.caller.region:
             requests = [_in_scope(each, run.caller) for each in requests]
-        if not self._batches:
-            self._loop.call_soon(self._start_batches)
         if (batch := self._batches.get(id(caller))) is None:
             batch = self._batches[id(caller)] = _Batch(caller)
+            self._schedule()
         run.missing = len(requests)
         run.responses = [None] * run.missing
         batch.requests += requests
-        batch.owners += [(run, place) for place in range(run.missing)]
+        for place in range(run.missing):
+            batch.owners.append((run, place))
+
+    def _wake(self, run: _Run) -> None:
+        self._woken.append(run)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._start_batches)
 
     def _start_batches(self) -> None:
-        batches, self._batches = self._batches, {}
         try:
+            woken, self._woken = self._woken, []
+            for run in woken:
+                self._resume(run, run.steps.send, None)
+            batches, self._batches, self._is_scheduled = self._batches, {}, False
+            if self._woken:
+                self._schedule()
             for batch in batches.values():
                 if len(batch.requests) > 2:
                     batch.share_reads()

@@ -9,7 +9,7 @@ batch of the executor, without a task for each.
 | a list of requests, to run with its caller's permissions | a list of their responses |
 | `AsNode(requests)`, to run with all permissions | a list of their responses |
 | `Traced(requests, trace)`, a list that belongs to a trace | a list of their responses |
-| a future, to wait without the cost of a task | its result |
+| `LatchWait(hold, timeout_ms)` | None, once the hold is granted or the time is up |
 | a coroutine, for work other than reads and writes | its result, or its exception |
 """
 
@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
+from kvnode.core.latches.requester import Hold
 from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.runtime.clients.requests import Request
@@ -44,7 +46,15 @@ class Traced(NamedTuple):
     trace: Trace
 
 
-Step: TypeAlias = list[Request] | AsNode | Traced | asyncio.Future[Any] | Coroutine[Any, Any, Any]
+@dataclass(slots=True, eq=False)
+class LatchWait:
+    """A wait for latches that have been requested (kvnode.redis.values.latching)."""
+
+    hold: Hold
+    timeout_ms: int
+
+
+Step: TypeAlias = list[Request] | AsNode | Traced | LatchWait | Coroutine[Any, Any, Any]
 Steps: TypeAlias = Generator[Step, Any, T]
 
 _ERROR_CODES = {

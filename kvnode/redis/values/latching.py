@@ -10,12 +10,9 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
-from functools import partial
-
 from kvnode.core.latches.requester import Wanted
 from kvnode.core.latches.table import Modes
-from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.procedures.steps import LatchWait, Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.leases import lease_ms
@@ -54,12 +51,7 @@ def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[
     held.holds.append(hold)
     held.names.update(*wanted.values())
     if not hold.is_granted:
-        loop = asyncio.get_running_loop()
-        woken = loop.create_future()
-        hold.on_granted = wake = partial(_resolve, woken)
-        timer = loop.call_later(timeout_ms / 1_000, wake)
-        yield woken
-        timer.cancel()
+        yield LatchWait(hold, timeout_ms)
     return hold.is_granted
 
 
@@ -120,8 +112,3 @@ def contended() -> CommandError:
 
 def _suspend_if_alone(session: Session) -> Wanted:
     return suspend_latches(session) if session.may_block and session.latches.is_alone else {}
-
-
-def _resolve(woken: asyncio.Future[None]) -> None:
-    if not woken.done():
-        woken.set_result(None)

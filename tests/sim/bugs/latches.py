@@ -11,7 +11,7 @@ def _unordered():
     """A command waits at its own node first."""
 
     def as_chosen(by_node):
-        return [requester._Part(node, modes) for node, modes in by_node.items()]
+        return [(node, modes, False) for node, modes in by_node.items()]
 
     return [(requester, "_in_order", as_chosen)]
 
@@ -22,7 +22,7 @@ def _barging():
 
     def is_compatible(table, request):
         held = table._held
-        return all(can_share(mode, held[n][0]) for n, mode in request.modes.items() if n in held)
+        return all(can_share(mode, held[n]) for n, mode in request.modes.items() if n in held)
 
     return [(LatchTable, "_is_grantable", is_compatible)]
 
