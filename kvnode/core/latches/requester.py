@@ -220,7 +220,10 @@ class Latches:
                     quorum = quorums[place] = self._quorum(*place, in_use)
                 hold.lacks_majority |= quorum.lacks_majority
                 for node in quorum.nodes:
-                    by_node.setdefault(node, {})[name] = mode
+                    if node in by_node:
+                        by_node[node][name] = mode
+                    else:
+                        by_node[node] = {name: mode}
         return _in_order(by_node)
 
     def _quorum(self, name: str, partition: int, in_use: Collection[int]) -> LatchQuorum:

@@ -34,13 +34,15 @@ _SAVINGS_MOST = 64.0
 class Hedging:
     """A coordinator's latency estimates for owners, and its budget for hedged requests."""
 
-    __slots__ = ("_delay_max_us", "_savings", "_share", "_usual_us", "spent")
+    __slots__ = ("_delay_max_us", "_delays_us", "_savings", "_share", "_usual_us", "spent")
 
     def __init__(self, limits: Limits) -> None:
         self._share = limits.hedge_share
         self._delay_max_us = 1_000 * limits.widen_after_ms
         self._savings = 1.0 if limits.hedge_share else 0.0
         self._usual_us: dict[NodeNumber, float] = {}
+        self._delays_us: dict[frozenset[NodeNumber], int] = {}
+        """The delays that have been computed since an estimate last changed."""
         self.spent = 0
         """The number of hedged requests so far."""
 
@@ -48,7 +50,8 @@ class Hedging:
         """Add `hedge_share` tokens to the budget for hedged requests. This is called once per
         read.
         """
-        self._savings = min(self._savings + self._share, _SAVINGS_MOST)
+        if self._savings < _SAVINGS_MOST:
+            self._savings = min(self._savings + self._share, _SAVINGS_MOST)
 
     def spend(self) -> bool:
         """Take one token from the budget for hedged requests. Return False if none is left."""
@@ -60,17 +63,20 @@ class Hedging:
 
     def note(self, node: NodeNumber, latency_us: int) -> None:
         """Update a replica's latency estimate with the measured latency of one response."""
+        self._delays_us.clear()
         usual = self._usual_us.get(node)
         if usual is None:
             self._usual_us[node] = float(latency_us)
             return
         # Steps up and down are weighted so that the estimate converges to the quantile `_USUAL`.
-        step = max(usual * _STEP, _STEP_LEAST_US)
-        self._usual_us[node] = max(1.0, usual + step * (_USUAL - (latency_us <= usual)))
+        step = usual * _STEP if usual * _STEP > _STEP_LEAST_US else _STEP_LEAST_US
+        usual += step * (_USUAL - (latency_us <= usual))
+        self._usual_us[node] = usual if usual > 1.0 else 1.0
 
     def forget(self, node: NodeNumber) -> None:
         """Forget the latency estimate of a replica that has gone down."""
         self._usual_us.pop(node, None)
+        self._delays_us.clear()
 
     def usual_us(self, node: NodeNumber) -> float | None:
         """Return an owner's estimated latency in microseconds, or None if it is unknown."""
@@ -78,7 +84,9 @@ class Hedging:
 
     def hedge_delay_us(self, owners: Sequence[NodeNumber]) -> int:
         """Return how many microseconds a read of these owners waits before it hedges."""
-        most, known = self._delay_max_us, self._usual_us
-        usual = sorted([known.get(owner, most) for owner in owners])
-        middle = usual[(len(usual) - 1) // 2]
-        return int(min(max(middle, _DELAY_LEAST_US), most))
+        if (delay_us := self._delays_us.get(nodes := frozenset(owners))) is None:
+            most, known = self._delay_max_us, self._usual_us
+            usual = sorted([known.get(owner, most) for owner in owners])
+            middle = usual[(len(usual) - 1) // 2]
+            delay_us = self._delays_us[nodes] = int(min(max(middle, _DELAY_LEAST_US), most))
+        return delay_us

@@ -105,7 +105,7 @@ def _run_waves(transaction: Transaction, session: Session, locks: Locks | None) 
         session.client.hold(transaction.size + size)
         if locks is not None:
             yield from _keep(locks, has_begun=size > 0)
-        for reply in (yield from wave.run_latched(session)):
+        for reply in (yield from wave.run(session, is_latched=True)):
             data = _encoded(
                 without_resend(reply) if transaction.may_write else reply, session.protocol
             )

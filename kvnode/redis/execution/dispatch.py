@@ -14,11 +14,11 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from time import monotonic_ns
 from types import GeneratorType
-from typing import Any, NamedTuple
+from typing import Any
 
 from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
 from kvnode.core.messages import ErrorCode
@@ -69,124 +69,146 @@ A pipeline of such commands would otherwise have more requests in flight than a 
 """
 _NAME_BYTES_MAX = 32
 _RUN_ALONE = (Order.ALONE, Order.POP)
+_READ, _PUT, _PUSH, _MEMBERS = Order.READ, Order.PUT, Order.PUSH, Order.MEMBERS
+"""Access to enum members is slow."""
 _QUEUED = Status("QUEUED")
 
 
-class Call(NamedTuple):
+@dataclass(slots=True)
+class Call:
     """A command with its arguments, or the reply that it gets without running."""
 
     command: Command | None
     arguments: list[bytes]
     order: Order = Order.READ
     keys: Sequence[bytes] = ()
-    latches: Modes = {}  # noqa: RUF012 (it is never changed)
+    latches: Modes = field(default_factory=dict)
     reply: Reply = None
     observation: Observation | None = None
     """Collects the keyspace notifications, if any are wanted."""
 
 
-class Wave:
-    """Consecutive commands of one connection, which run in a few stages of concurrent commands."""
+class _Stages:
+    """Divides the commands of a wave into stages, and combines their latches."""
 
     __slots__ = (
-        "_argument_count",
-        "_first_optional",
-        "_key_count",
-        "_last_uses",
-        "_latches",
-        "_stages",
-        "_waited_ns",
-        "calls",
-        "is_full",
-    )
+        "_argument_count", "_first", "_key_count", "_last_uses", "first_optional", "latches",
+        "places",
+    )  # fmt: skip
 
-    def __init__(self) -> None:
-        self.calls: list[Call] = []
-        self.is_full = False
-        self._argument_count = self._key_count = self._waited_ns = 0
-        self._first_optional = 1
+    def __init__(self, first: Call) -> None:
+        self._first = first
+        self._argument_count = self._key_count = 0
+        self.first_optional = 1
         """The position from which all calls only read. The first call is never postponed."""
-        self._stages: list[list[int]] = [[]]
+        self.places: list[list[int]] = [[]]
         """For each stage, the positions of its calls."""
         self._last_uses: dict[int, tuple[int, int]] = {}
         """For each latch, the last stage that uses it, and in which mode."""
-        self._latches: Modes = {}
+        self.latches: Modes = {}
+        self.add(first, 0)
 
-    def add(self, call: Call) -> bool:
-        """Add a call, unless it must wait for the next wave. Return whether it was added."""
-        order, last_uses, latches, stage = call.order, self._last_uses, self._latches, 0
+    def add(self, call: Call, place: int) -> bool:
+        """Put the call at a position into the earliest possible stage. Return whether it fits."""
+        order, last_uses, latches, stage = call.order, self._last_uses, self.latches, 0
         key_count = self._key_count + len(call.keys)
-        if order is Order.MEMBERS:
+        if order is _MEMBERS:
             key_count += len(call.arguments) // WAVE_ARGUMENTS_PER_KEY
         argument_count = self._argument_count + len(call.arguments)
-        if self.calls:
-            most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
+        if place:
+            most = WAVE_READS_MAX if order is _READ and call.keys else WAVE_COMMANDS_MAX
             if order in _RUN_ALONE or key_count > most or argument_count > ARGUMENTS_MAX:
                 return False
-            if Order.PUSH in (order, self.calls[0].order) and not _is_like(call, self.calls[0]):
+            if _PUSH in (order, self._first.order) and not _is_like(call, self._first):
                 return False
             for name, mode in call.latches.items():
                 if name in last_uses:
                     used_in, used_as = last_uses[name]
-                    must_wait = order is Order.PUT or not can_share(mode, used_as)
+                    must_wait = order is _PUT or not can_share(mode, used_as)
                     stage = max(stage, used_in + must_wait)
             if stage == WAVE_STAGES_MAX:
                 return False
-            if stage == len(self._stages):
-                self._stages.append([])
+            if stage == len(self.places):
+                self.places.append([])
         for name, mode in call.latches.items():
             last_uses[name] = stage, mode
             latches[name] = mode if latches.get(name, mode) == mode else EXCLUSIVE
-        self._stages[stage].append(len(self.calls))
-        self.calls.append(call)
+        self.places[stage].append(place)
         self._key_count, self._argument_count = key_count, argument_count
-        if order is not Order.READ:
-            self._first_optional = len(self.calls)
-        self.is_full = order in _RUN_ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
+        if order is not _READ:
+            self.first_optional = place + 1
         return True
 
-    def run(self, session: Session, *, may_postpone: bool = False) -> Steps[list[Reply]]:
+
+class Wave:
+    """Consecutive commands of one connection, which run in a few stages of concurrent commands."""
+
+    __slots__ = ("_stages", "_waited_ns", "calls", "is_full")
+
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self.is_full = False
+        self._waited_ns = 0
+        self._stages: _Stages | None = None
+        """None until there is a second call."""
+
+    def add(self, call: Call) -> bool:
+        """Add a call, unless it must wait for the next wave. Return whether it was added."""
+        if calls := self.calls:
+            stages = self._stages or _Stages(calls[0])
+            if not stages.add(call, len(calls)):
+                return False
+            self._stages = stages
+        calls.append(call)
+        self.is_full = call.order in _RUN_ALONE or len(calls) >= WAVE_COMMANDS_MAX
+        return True
+
+    def run(
+        self, session: Session, *, may_postpone: bool = False, is_latched: bool = False
+    ) -> Steps[list[Reply]]:
         """Take the latches, run the calls, and return their replies.
 
         With `may_postpone`, the last calls may get no reply, and must then run in another wave.
+        With `is_latched`, the calls run under the latches that the session holds already.
         """
-        session.latches.is_alone = len(self.calls) == 1
-        if self._latches and self._takes_latches(session):
-            began_ns = monotonic_ns()
-            try:
-                yield from take_latches(session, {session.keyspace: self._latches})
-            except CommandError as error:
-                self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
-            self._waited_ns = monotonic_ns() - began_ns
-        replies = yield from self.run_latched(session, may_postpone=may_postpone)
-        if session.latches.holds:
-            release_latches(session)
-        return replies
-
-    def run_latched(self, session: Session, *, may_postpone: bool = False) -> Steps[list[Reply]]:
-        """Run the calls under the latches that the session holds, and return their replies."""
-        count, outer = len(self.calls), session.reply_memory
-        session.reply_memory = memory = ReplyMemory(
-            session.host, count, self._is_read, self._first_optional if may_postpone else count
-        )
+        stages, count = self._stages, len(self.calls)
+        if not is_latched:
+            session.latches.is_alone = stages is None
+            if (latches := (stages or self.calls[0]).latches) and self._takes_latches(session):
+                began_ns = monotonic_ns()
+                try:
+                    yield from take_latches(session, {session.keyspace: latches})
+                except CommandError as error:
+                    self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
+                self._waited_ns = monotonic_ns() - began_ns
+        first_optional = stages.first_optional if stages and may_postpone else count
+        memory = ReplyMemory(session.host, count, self._is_read, first_optional)
+        outer, session.reply_memory = session.reply_memory, memory
         try:
-            if count == 1:
+            if stages is None:
                 replies = [(yield from self._run_one(session, self.calls[0]))]
-            elif self.calls[0].order is Order.PUSH:
-                replies = yield from _run_joined(session, self.calls, self._run_one)
             else:
-                by_place: dict[int, Reply] = {}
-                for stage in self._stages:
-                    results = yield from self._run_stage(session, stage, memory)
-                    by_place.update(zip(stage, results, strict=True))
-                replies = [by_place[place] for place in range(memory.answered)]
+                replies = yield from self._run_several(session, stages, memory)
             for call in self.calls[: len(replies)]:  # Events keep the order of their commands.
                 if call.observation is not None:
                     yield from call.observation.publish()
-            return replies
         finally:
             memory.release()
             session.reply_memory = outer
+        if session.latches.holds and not is_latched:
+            release_latches(session)
+        return replies
+
+    def _run_several(
+        self, session: Session, stages: _Stages, memory: ReplyMemory
+    ) -> Steps[list[Reply]]:
+        if self.calls[0].order is _PUSH:
+            return (yield from _run_joined(session, self.calls, self._run_one))
+        by_place: dict[int, Reply] = {}
+        for stage in stages.places:
+            results = yield from self._run_stage(session, stage, memory)
+            by_place.update(zip(stage, results, strict=True))
+        return [by_place[place] for place in range(memory.answered)]
 
     def _run_stage(
         self, session: Session, stage: list[int], memory: ReplyMemory
@@ -202,7 +224,7 @@ class Wave:
         """Return whether to take latches. Even without isolation, the conditional commands of one
         node take turns, because all but one of concurrent compare-and-set attempts would fail.
         """
-        keyspace = session.host.node.topology.keyspace(session.keyspace)
+        keyspace = session.host.node.replica.topology.keyspace(session.keyspace)
         if keyspace is None:
             return False
         return keyspace.isolate_commands or self.calls[0].order is Order.ALONE
@@ -241,7 +263,7 @@ def _run_joined(
     first, began_ns = calls[0], monotonic_ns()
     assert first.command is not None
     items = [item for call in calls for item in call.arguments[2:]]
-    reply = yield from run(session, first._replace(arguments=first.arguments[:2] + items))
+    reply = yield from run(session, replace(first, arguments=first.arguments[:2] + items))
     replies: list[Reply] = []
     if isinstance(reply, CommandError) and reply.code == "ERR":
         for call in calls:  # Nothing was written, and the error may concern only one of them.
@@ -288,7 +310,7 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
             why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
             return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
         return Call(None, arguments, reply=error.with_traceback(None))
-    order = command.order if isinstance(command.order, Order) else command.order(arguments)
+    order = command.order(arguments) if callable(command.order) else command.order
     keys = selected_keys(session, command, arguments)
     has_notifications = session.host.node.replica.topology.has_notifications
     if observation := observe(session, command, arguments) if has_notifications else None:
@@ -343,7 +365,7 @@ def _run_call(
             reply = handler(session, call.arguments)
             if type(reply) is GeneratorType:
                 reply = yield from reply
-        if memory is not None and call.order is Order.READ:
+        if memory is not None and call.order is _READ:
             memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.
     except Postponed:
         return None

@@ -8,6 +8,7 @@ between releases.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Final
 
 import mmh3
@@ -20,20 +21,22 @@ from kvproto.token import partition_of, token
 LATCHED_MEMBERS_MAX = 128
 """A command that writes more members than this latches its whole key."""
 READING: Final = 1
+_WHOLE_KEYS = Order.READ, Order.WRITE, Order.ALONE  # Access to enum members is slow.
+_AT_HOME, _ADD, _PUT = (Order.PUSH, Order.POP), Order.ADD, Order.PUT
 
 
 def modes_of_call(
     session: Session, command: Command, order: Order, arguments: list[bytes], keys: Sequence[bytes]
 ) -> Modes:
     """Return the latches of a command."""
-    if order in (Order.READ, Order.WRITE, Order.ALONE) or not keys:
+    if order in _WHOLE_KEYS or not keys:
         return modes_of_keys(session.keyspace, keys, is_read_only=command.roles == READS)
-    if order in (Order.PUSH, Order.POP):
+    if order in _AT_HOME:
         return {token(session.keyspace, key): _mode(command.name) for key in keys}
-    name, node = token(session.keyspace, keys[0]), session.host.node.number
-    if order is Order.ADD:
+    name, node = token(session.keyspace, keys[0]), session.host.node.replica.number
+    if order is _ADD:
         return {name: _mode("add", node)}
-    if order is Order.PUT:
+    if order is _PUT:
         return {name: _mode("put", node) if _is_replica(session, name) else EXCLUSIVE}
     assert command.members is not None
     which = command.members
@@ -51,6 +54,7 @@ def modes_of_keys(keyspace: str, keys: Iterable[bytes], *, is_read_only: bool) -
     return {token(keyspace, key): mode for key in keys}
 
 
+@cache
 def _mode(kind: str, node: int = 0) -> int:
     """Return the mode that commands of one kind share, on all nodes or on only one."""
     return node << 32 | mmh3.hash(kind, signed=False)
@@ -58,7 +62,7 @@ def _mode(kind: str, node: int = 0) -> int:
 
 def _is_replica(session: Session, name: int) -> bool:
     """Return whether this node coordinates a key's puts itself, so they cannot become siblings."""
-    node = session.host.node
+    node = session.host.node.replica
     topology = node.topology
     keyspace = topology.keyspace(session.keyspace)
     partition = partition_of(name, topology.partition_bits)

@@ -183,7 +183,8 @@ class Driver:
         position += start
         if type(response) is Failure and self._repeat_if_flushed(batch, position, response):
             return
-        self._deliver(*batch.owners[position], response)
+        run, place = batch.owners[position]
+        self._deliver(run, place, response)
         for run, place in batch.sharers.get(position, ()):
             self._deliver(run, place, response)
 

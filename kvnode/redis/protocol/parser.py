@@ -46,7 +46,10 @@ class HttpRequest(ProtocolError):
 class CommandParser:
     """The unparsed input of one connection."""
 
-    __slots__ = ("_data", "_missing_arguments", "_missing_bytes", "_reader", "command_bytes")
+    __slots__ = (
+        "_data", "_missing_arguments", "_missing_bytes", "_reader", "buffered_bytes",
+        "command_bytes",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self._data = bytearray()
@@ -57,16 +60,13 @@ class CommandParser:
         """The bytes of the current argument that have not arrived."""
         self.command_bytes = 0
         """The declared size so far of the command that is being parsed, or of the last one."""
-
-    @property
-    def buffered_bytes(self) -> int:
+        self.buffered_bytes = 0
         """The memory held by input that has not been returned as a command."""
-        is_partial = self._missing_arguments or self._missing_bytes
-        return len(self._data) + (self.command_bytes - self._missing_bytes if is_partial else 0)
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | bytearray) -> None:
         """Add input."""
         self._data += data
+        self.buffered_bytes += len(data)
 
     def next_command(self, max_bytes: int) -> list[bytes] | None:
         """Return the arguments of the next command, or None if it has not arrived completely.
@@ -74,21 +74,27 @@ class CommandParser:
         Raises:
             ProtocolError: The input is malformed, or the command is larger than `max_bytes`.
         """
-        data = self._data
+        data, arguments = self._data, None
         while data:
             if self._missing_arguments or self._missing_bytes:
-                return self._continue_array(0, max_bytes)
-            if data[0] != 0x2A:  # "*"
-                if (words := self._inline()) != []:
-                    return words
+                arguments = self._continue_array(0, max_bytes)
+            elif data[0] != 0x2A:  # "*"
+                if (words := self._inline()) == []:
+                    continue
+                arguments = words
             elif (header := _ARRAY.match(data)) is None:
-                return self._require_unfinished(0, "invalid multibulk length")
+                self._require_unfinished(0, "invalid multibulk length")
             elif (count := int(header[1])) > 0:
                 self._missing_arguments, self.command_bytes = count, count * ARGUMENT_COST
-                return self._continue_array(header.end(), max_bytes)
+                arguments = self._continue_array(header.end(), max_bytes)
             else:
                 del data[: header.end()]
-        return None
+                continue
+            break
+        self.buffered_bytes = len(data)
+        if self._missing_arguments or self._missing_bytes:
+            self.buffered_bytes += self.command_bytes - self._missing_bytes
+        return arguments
 
     def _continue_array(self, at: int, max_bytes: int) -> list[bytes] | None:
         """Check the length lines from `at` on, and pass the checked bytes to hiredis."""
@@ -106,7 +112,7 @@ class CommandParser:
             raise ProtocolError(
                 f"a command must be at most {max_bytes:,} bytes, got at least {size:,}"
             )
-        checked = min(at, end)
+        checked = at if at < end else end
         self._missing_arguments, self._missing_bytes = missing, at - checked
         self.command_bytes = size
         self._reader.feed(data, 0, checked)  # type: ignore[arg-type]  # It takes any buffer.
@@ -116,11 +122,10 @@ class CommandParser:
             self._reader = hiredis.Reader()
         return arguments
 
-    def _require_unfinished(self, at: int, error: str) -> list[bytes] | None:
+    def _require_unfinished(self, at: int, error: str) -> None:
         """Raise an error unless the bytes from `at` on can still become a valid length line."""
         if len(self._data) - at > _LENGTH_LINE_BYTES or self._data.find(b"\n", at) >= 0:
             raise ProtocolError(error)
-        return None
 
     def _inline(self) -> list[bytes] | None:
         end = self._data.find(b"\n", 0, INLINE_BYTES_MAX + 1)

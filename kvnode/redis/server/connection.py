@@ -253,6 +253,9 @@ class RedisConnection(asyncio.Protocol):
                     break
                 if self._work >= _TURN_WORK and self._is_turn_over():
                     self._schedule()
+                elif not (self._backlog or self._waiting or self._parser.buffered_bytes):
+                    is_drained = True
+                    break
                 elif (wave := self._next_wave()).calls:
                     self._is_running = has_begun = True
                     if self._receipt_timer is not None:
@@ -264,14 +267,16 @@ class RedisConnection(asyncio.Protocol):
                     break
         finally:
             self._is_advancing = False
-        self._flush()
+        if self._out:
+            self._flush()
         if is_drained and self._error is not None:
             self._report(self._error)
         if is_drained and self.has_eof:
             self.is_closing = True
         if not self.is_closing:
             self._count_memory(is_new=has_begun)
-            self._limit_input(is_drained)
+            if self._backlog or self._is_read_paused:
+                self._limit_input(is_drained)
         elif not self._is_running:
             self._finish()
 
@@ -303,7 +308,7 @@ class RedisConnection(asyncio.Protocol):
             if size >= WAVE_BYTES or len(calls) >= self._wave_commands:
                 break
             try:
-                arguments = parser.next_command(max_bytes)
+                arguments = parser.next_command(max_bytes) if parser.buffered_bytes else None
             except ProtocolError as error:
                 self._error = error.with_traceback(None)
                 break
@@ -315,7 +320,7 @@ class RedisConnection(asyncio.Protocol):
             elif not backlog or (self._work >= _TURN_WORK and self._is_turn_over()):
                 break
             else:
-                parser.feed(piece := bytes(backlog[:_SLICE_BYTES]))
+                parser.feed(piece := backlog[:_SLICE_BYTES])
                 del backlog[:_SLICE_BYTES]
                 self._work += len(piece) // _WORK_BYTES
         self._wave_bytes = size
@@ -333,7 +338,7 @@ class RedisConnection(asyncio.Protocol):
         if postponed := calls[len(replies) :]:
             self._waiting[:0] = postponed
             self.session.host.totals.commands -= len(postponed)
-        is_last = not (self._waiting or self.input_bytes)
+        is_last = not (self._waiting or self._backlog or self._parser.buffered_bytes)
         replies = self._resends.screen(map(_COMMAND_OF, calls), replies, is_last=is_last)
         parts: list[bytes] = []
         protocol = self.session.protocol
@@ -392,7 +397,7 @@ class RedisConnection(asyncio.Protocol):
     def _count_memory(self, *, is_new: bool) -> None:
         if self._is_finished:
             return
-        size = self.input_bytes + self._held_bytes
+        size = len(self._backlog) + self._parser.buffered_bytes + self._held_bytes
         if self._waiting:  # Only the command that was parsed last can be larger than a wave.
             size += self._parser.command_bytes
         if (watch := self.session.watch) is not None:
@@ -409,7 +414,7 @@ class RedisConnection(asyncio.Protocol):
 
     def _limit_input(self, is_drained: bool) -> None:
         waiting = len(self._backlog)
-        if not (waiting or self._is_read_paused) or self._is_finished:
+        if self._is_finished:
             return
         limits = self.session.host.limits
         if waits_for_reader := self._waits_for_reader():

@@ -10,7 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
-from kvnode.core.latches.requester import Wanted
+from kvnode.core.latches.requester import Hold, Wanted
 from kvnode.core.latches.table import Modes
 from kvnode.redis.procedures.steps import LatchWait, Steps
 from kvnode.redis.protocol.replies import CommandError
@@ -32,27 +32,34 @@ def take_latches(session: Session, wanted: Wanted) -> Steps[None]:
     if session.latches.holds:
         is_granted = yield from request_latches(session, wanted, LATE_WAIT_MS)
         session.host.totals.skipped_latches += not is_granted
-    elif not (yield from request_latches(session, wanted, longest_wait_ms(session))):
-        release_latches(session)
-        raise contended()
+    elif (hold := _acquire(session, wanted)) and not hold.is_granted:
+        yield LatchWait(hold, longest_wait_ms(session))
+        if not hold.is_granted:
+            release_latches(session)
+            raise contended()
 
 
 def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[bool]:
     """Add latches to those of the session, and return whether they were granted in time."""
-    held = session.latches
-    if held.holds:
-        wanted = {
-            keyspace: {name: mode for name, mode in modes.items() if name not in held.names}
-            for keyspace, modes in wanted.items()
-        }
+    names = session.latches.names
+    wanted = {
+        keyspace: {name: mode for name, mode in modes.items() if name not in names}
+        for keyspace, modes in wanted.items()
+    }
+    if (hold := _acquire(session, wanted)) and not hold.is_granted:
+        yield LatchWait(hold, timeout_ms)
+    return hold is None or hold.is_granted
+
+
+def _acquire(session: Session, wanted: Wanted) -> Hold | None:
+    """Begin to take latches for the session, unless there are none."""
     if not any(wanted.values()):
-        return True
+        return None
+    held = session.latches
     hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds))
     held.holds.append(hold)
     held.names.update(*wanted.values())
-    if not hold.is_granted:
-        yield LatchWait(hold, timeout_ms)
-    return hold.is_granted
+    return hold
 
 
 def release_latches(session: Session) -> None:
