@@ -69,6 +69,7 @@ from kvproto.formatting import listed
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
 _QuorumCache = dict[tuple[Partition, str, int, Scope | None], tuple[Quorum, ...]]
 _GENERAL_READS = (ReadOp, StrictRead)
+_new = tuple.__new__  # This builds a named tuple in half the time that its constructor takes.
 
 
 class Coordinator:
@@ -355,8 +356,7 @@ class Coordinator:
         epoch = self._replica.topology.epoch
         op = kind(op_id, request, origin, owners, reachable, epoch, now, hedge_at)
         ops.table[op_id] = op
-        for node in op.contacted:
-            self.request_read(op, node)
+        self._request_reads(op, op.contacted)
         ops.wheel.add(at_common_instant(hedge_at, now=now), op_id)
         return op
 
@@ -554,15 +554,22 @@ class Coordinator:
         If that node is this one and the record is already fetched, `end` serves the request without
         a message.
         """
-        request, is_owner = op.request, node in op.holders
-        read = ReplicaRead(op.id, request.key, request.deadline_us, request.watermark, not is_owner)
-        is_own = node == self._replica.number
-        if self._replica.size_of(request.key) > METADATA_ONLY_BYTES and is_owner and not is_own:
-            read = read._replace(metadata_only=not op.needs_payloads)
-        if is_own and is_owner and self._replica.has_fetched(request.key):
-            self._own_reads.append(read)
-        else:
-            self._ops.out.send(node, read)
+        self._request_reads(op, (node,))
+
+    def _request_reads(self, op: OptimisticRead | ReadOp, nodes: Iterable[NodeNumber]) -> None:
+        request, replica = op.request, self._replica
+        key = request.key
+        fields = op.id, key, request.deadline_us, request.watermark, False, False, b""
+        read = _new(ReplicaRead, fields)
+        for node in nodes:
+            if node not in op.holders:
+                self._ops.out.send(node, read._replace(is_fallback=True))
+            elif node == replica.number and replica.has_fetched(key):
+                self._own_reads.append(read)
+            elif node != replica.number and replica.size_of(key) > METADATA_ONLY_BYTES:
+                self._ops.out.send(node, read._replace(metadata_only=not op.needs_payloads))
+            else:
+                self._ops.out.send(node, read)
 
     def repair(self, op: ReadOp, node: NodeNumber, record: Encoded) -> None:
         """Send a replica the merged record as a read repair."""
@@ -659,7 +666,11 @@ class Coordinator:
 
     def _serve_own_read(self, request: ReplicaRead) -> None:
         reply = self._replica.on_read(request, self._ops.now)
-        if reply.status is Status.DONE and not self.has_met and self._must_be_current(request.id):
+        if (
+            not self.direct.has_met
+            and reply.status is Status.DONE
+            and self._must_be_current(request.id)
+        ):
             reply = reply._replace(status=Status.UNPROVEN)
         if self._replica.is_dirty(request.key):
             self._ops.out.send(self._replica.number, reply, durable=True)

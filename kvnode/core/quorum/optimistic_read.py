@@ -84,9 +84,8 @@ class OptimisticRead:
             return None
         if (visible := visible_value(key, records[0])) is None:
             return self._header_result(records, wall_ms) if self.request.with_header else None
-        metadata = metadata_of(records[0])
         for record in records:
-            if not record.startswith(metadata):
+            if record != records[0] and not record.startswith(metadata_of(records[0])):
                 return None
         value, stamp, expires_ms, is_tombstone, vector, _ = visible
         shown = None if is_tombstone or 0 < expires_ms <= wall_ms else value

@@ -105,6 +105,8 @@ class Topology:
     a newer version may have added fields (kvnode.runtime.topology_codec).
     """
 
+    partition_bits: int = field(init=False, repr=False, compare=False)
+    """The number of top bits of a token that select its partition."""
     has_notifications: bool = field(init=False, repr=False, compare=False)
     """Whether a keyspace has notification flags. Every Redis command reads this."""
     region_of: dict[int, str] = field(init=False, repr=False, compare=False)
@@ -126,6 +128,7 @@ class Topology:
             # The class is frozen, and only this method sets the indexes.
             object.__setattr__(self, name, value)
 
+        keep("partition_bits", self.partitions.bit_length() - 1)
         keep("has_notifications", any(each.notify_keyspace_events for each in self.keyspaces))
         keep("region_of", {member.number: member.region for member in self.members})
         keep("is_multi_region", len(self.regions) > 1)
@@ -219,11 +222,6 @@ class Topology:
         """The latest epoch in which a keyspace was dropped or flushed, or 0."""
         flushes = [each.generation for each in self.keyspaces if each.flushed]
         return max([self.dropped[-1].epoch if self.dropped else 0, *flushes])
-
-    @property
-    def partition_bits(self) -> int:
-        """The number of top bits of a token that select its partition."""
-        return self.partitions.bit_length() - 1
 
     @property
     def replicas(self) -> int:

@@ -23,11 +23,22 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.messages import ClientWrite, ErrorCode, Failure, GetResult, Outcome, PutResult
+from kvnode.core.messages import (
+    ClientGet,
+    ClientWrite,
+    ErrorCode,
+    Failure,
+    GetResult,
+    Outcome,
+    PutResult,
+)
+from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
+from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Put
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.batches import BatchHost, Op, PendingBatch, Submitter
@@ -45,7 +56,6 @@ from kvnode.runtime.clients.requests import (
     Read,
     Request,
     Response,
-    ScanRequest,
     Write,
     WriteResult,
 )
@@ -136,7 +146,7 @@ class Executor:
         """
         token = CALLER.set(caller.principal)
         try:
-            ops = [self._prepare(op_id, each, timeout_ms) for op_id, each in enumerate(requests, 1)]
+            ops = _Preparer(self.validator, self.clock, timeout_ms).prepare(requests)
         finally:
             CALLER.reset(token)
         execution = Execution(self, requests, ops, caller, on_response)
@@ -159,25 +169,60 @@ class Executor:
             execution.submit(plain)
         return execution
 
-    def _prepare(self, op_id: int, request: Request, timeout_ms: int) -> Op | Failure:
-        """Return the core's operation for a request, or the reason why it must not run."""
-        try:
-            if isinstance(request, Read):
-                return self.validator.get(request, op_id=op_id, timeout_ms=timeout_ms)
-            if isinstance(request, ScanRequest):
-                return scan_for_caller(self.validator, op_id, request, timeout_ms)
-            if isinstance(request, ConditionalCall):
-                return self._prepare_write(op_id, _as_write(request), timeout_ms)
-            return self._prepare_write(op_id, request, timeout_ms)
-        except InvalidOperation as exc:
-            outcome = Outcome.NOT_APPLIED if _is_write(request) else Outcome.NONE
-            return Failure(op_id, exc.code, outcome, str(exc), 0, ())
 
-    def _prepare_write(self, op_id: int, request: Write, timeout_ms: int) -> ClientWrite:
-        validator, operation, now_ms = self.validator, request.operation, wall_ms()
-        keyspace = validator.keyspace(request.keyspace)
+class _Preparer:
+    """Converts the requests of one batch, which share their start time and their deadline."""
+
+    __slots__ = ("_clock", "_deadline_us", "_now_ms", "_targets", "_timeout_ms", "_validator")
+
+    def __init__(self, validator: Validator, clock: HybridClock, timeout_ms: int) -> None:
+        self._validator, self._clock, self._timeout_ms = validator, clock, timeout_ms
+        self._now_ms, self._deadline_us = wall_ms(), validator.deadline(timeout_ms)
+        self._targets: dict[tuple[str, str, str, int], tuple[Keyspace, Scope | None]] = {}
+
+    def prepare(self, requests: Sequence[Request]) -> list[Op | Failure]:
+        """Return for each request the core's operation, or the reason why it must not run."""
+        ops: list[Op | Failure] = []
+        unchecked: list[Any] = []
+        for op_id, request in enumerate(requests, 1):
+            try:
+                if isinstance(request, Read):
+                    ops.append(self._read(op_id, request))
+                elif isinstance(request, Write):
+                    ops.append(self._write(op_id, request))
+                elif isinstance(request, ConditionalCall):
+                    ops.append(self._write(op_id, _as_write(request)))
+                else:
+                    ops.append(scan_for_caller(self._validator, op_id, request, self._timeout_ms))
+                    continue
+                unchecked.append(ops[-1])
+            except InvalidOperation as exc:
+                ops.append(Failure(op_id, exc.code, _refused(request), str(exc), 0, ()))
+        denials: list[Failure] = []
+        self._validator.authorize(unchecked, denials)
+        for denial in denials:
+            ops[denial.id - 1] = denial._replace(outcome=_refused(requests[denial.id - 1]))
+        return ops
+
+    def _target(self, request: Read | Write, needed: int) -> tuple[Keyspace, Scope | None]:
+        name = request.keyspace, request.consistency, request.region, needed
+        if (target := self._targets.get(name)) is None:
+            keyspace = self._validator.keyspace(request.keyspace)
+            target = self._targets[name] = keyspace, self._validator.scope(keyspace, *name[1:])
+        return target
+
+    def _read(self, op_id: int, request: Read) -> ClientGet:
+        keyspace, scope = self._target(request, request.r)
+        return self._validator.build_get(
+            op_id, keyspace, request.key, request.collection, request.r, self._deadline_us,
+            request.context, b"", request.explain, 0, scope, request.with_header,
+        )  # fmt: skip
+
+    def _write(self, op_id: int, request: Write) -> ClientWrite:
+        validator, operation, now_ms = self._validator, request.operation, self._now_ms
+        keyspace, scope = self._target(request, request.w)
         if request.ttl_ms or operation.expires_ms or keyspace.ttl_s:
-            operation = copy(operation)  # Its expiry is changed below.
+            operation = _copy(operation)  # Its expiry is changed below.
         if isinstance(operation, Increment) and not is_total(operation.value):
             amount = operation.value[:32].decode(errors="replace")
             raise InvalidOperation(
@@ -190,20 +235,17 @@ class Executor:
             start_ms = ms_of_hlc(request.timestamp or 0) or now_ms
             operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
         write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
-        timestamp = self.clock.tick(now_ms) if request.timestamp is None else request.timestamp
+        timestamp = self._clock.tick(now_ms) if request.timestamp is None else request.timestamp
         if (
             type(request.key) is MemberKey
             and type(operation) in (Put, Join)
             and not request.is_restored
         ):
             validator.require_timely(timestamp, now_ms)
-        write = validator.build_write(
-            op_id, keyspace, request.key, request.collection, request.w,
-            validator.deadline(timeout_ms), request.context, write_id, timestamp,
-            request.generation, operation,
-            validator.scope(keyspace, request.consistency, request.region, request.w),
+        return validator.build_write(
+            op_id, keyspace, request.key, request.collection, request.w, self._deadline_us,
+            request.context, write_id, timestamp, request.generation, operation, scope,
         )  # fmt: skip
-        return validator.require_permission(write)
 
 
 class Execution:
@@ -329,7 +371,15 @@ def _as_write(call: ConditionalCall) -> Write:
     )  # fmt: skip
 
 
-def _is_write(request: Request) -> bool:
-    if isinstance(request, ConditionalCall):
-        return request.request.action is not Action.READ
-    return isinstance(request, Write)
+def _copy(operation: Operation) -> Operation:
+    if type(operation) is Put:  # `copy` takes ten times as long.
+        return Put(operation.value, operation.expires_ms, operation.is_explicit)
+    return copy(operation)
+
+
+def _refused(request: Request) -> Outcome:
+    """Return the outcome of a request that has not run."""
+    is_write = isinstance(request, Write) or (
+        isinstance(request, ConditionalCall) and request.request.action is not Action.READ
+    )
+    return Outcome.NOT_APPLIED if is_write else Outcome.NONE

@@ -141,26 +141,27 @@ class Validator:
         timeout_us = 1_000 * min(timeout_ms or self._limits.timeout_ms, CLIENT_TIMEOUT_MS_MAX)
         return Instant(self.now_us() + timeout_us)
 
-    def get(self, request: Read, *, op_id: int = 1, timeout_ms: int = 0) -> ClientGet:
+    def get(self, request: Read, *, op_id: int = 1) -> ClientGet:
         """Return the core's operation for a read.
 
         Raises:
             InvalidOperation: The request is invalid, or the caller may not read the key.
         """
-        keyspace = self.keyspace(request.keyspace)
+        keyspace, failures = self.keyspace(request.keyspace), list[Failure]()
         get = self.build_get(
-            op_id, keyspace, request.key, request.collection, request.r,
-            self.deadline(timeout_ms), request.context, b"", request.explain, 0,
+            op_id, keyspace, request.key, request.collection, request.r, self.deadline(0),
+            request.context, b"", request.explain, 0,
             self.scope(keyspace, request.consistency, request.region, request.r),
+            request.with_header,
         )  # fmt: skip
-        return self.require_permission(
-            get._replace(with_header=True) if request.with_header else get
-        )
+        if not self.authorize([get], failures):
+            raise InvalidOperation(failures[0].message, failures[0].code)
+        return get
 
     def build_get(
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, r: int,
         deadline_us: Instant, context: bytes, watermark: bytes, explain: bool, direct_epoch: int,
-        scope: Scope | None = None,
+        scope: Scope | None = None, with_header: bool = False,
     ) -> ClientGet:  # fmt: skip
         """Check the fields of a read, and return the core's operation.
 
@@ -178,7 +179,7 @@ class Validator:
                 raise InvalidOperation(str(exc)) from exc
         return _new(ClientGet, (
             op_id, stored_key, keyspace, r or keyspace.r, deadline_us, seen, watermark, explain,
-            direct_epoch, context, False, scope,
+            direct_epoch, context, with_header, scope,
         ))  # fmt: skip
 
     def build_write(
@@ -246,13 +247,6 @@ class Validator:
     ) -> list[ClientDigest]:
         """Return the digest reads that the caller may run, and add an empty result for the rest."""
         return reads
-
-    def require_permission(self, op: Op) -> Op:
-        """Return `op` if the caller may run it, and raise InvalidOperation otherwise."""
-        failures: list[Failure] = []
-        if not self.authorize([op], failures):
-            raise InvalidOperation(failures[0].message, failures[0].code)
-        return op
 
     def signed_context(self, write: ClientWrite) -> bytes:
         """Return a write's context in the signed form in which its client sent it."""

@@ -13,14 +13,14 @@ from tests.unit.redis.builders import on_a_node
 
 
 def fail_reads_of_a(site, code: ErrorCode) -> None:
-    get = site.validator.get
+    get = site.validator.build_get
 
-    def failing(request, **options):
-        if request.key == b"a":
+    def failing(op_id, keyspace, key, *fields):
+        if key == b"a":
             raise InvalidOperation("the reason", code)
-        return get(request, **options)
+        return get(op_id, keyspace, key, *fields)
 
-    site.validator.get = failing
+    site.validator.build_get = failing
 
 
 def errors_in(reply) -> list[str]:

@@ -183,7 +183,7 @@ async def test_unary_latencies_are_recorded_by_operation_and_outcome() -> None:
 
 async def test_a_bug_in_a_unary_call_ends_the_node() -> None:
     async with Site(ALONE) as site:
-        site.clients.validator.get = None  # type: ignore[method-assign, assignment]
+        site.clients.validator.build_get = None  # type: ignore[method-assign, assignment]
         with pytest.raises(grpc.aio.AioRpcError):
             await Unary(site).call("Get", kv_pb2.GetRequest(key=b"k"))
         with pytest.raises(TypeError):
