@@ -83,7 +83,7 @@ async def test_a_home_includes_the_region_of_its_caller(site, command):
         request.region = "us"
         lose_link(site)
         serve(site.redis.host, request.SerializeToString(), response.set_result)
-        return (yield response)
+        return (yield asyncio.wait_for(response, None))
 
     lose_link(site, is_noticed=False)
     site.redis.host.neighbours = SimpleNamespace(call=call, notify=lambda *_: None)
