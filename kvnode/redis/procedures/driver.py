@@ -133,6 +133,8 @@ class Driver:
                 self._enqueue(run, step.requests, THIS_NODE)
             elif type(step) is Traced:
                 self._enqueue(run, step.requests, run.caller._replace(trace=step.trace))
+            elif isinstance(step, asyncio.Future):
+                step.add_done_callback(partial(self._on_awaited, run))
             else:
                 self._await(run, step)
             return

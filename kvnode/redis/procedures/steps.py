@@ -10,6 +10,7 @@ batch of the executor, without a task for each.
 | `AsNode(requests)`, to run with all permissions | a list of their responses |
 | `Traced(requests, trace)`, a list that belongs to a trace | a list of their responses |
 | `LatchWait(hold, timeout_ms)` | None, once the hold is granted or the time is up |
+| a future, to wait without the cost of a task | its result |
 | a coroutine, for work other than reads and writes | its result, or its exception |
 """
 
@@ -54,7 +55,9 @@ class LatchWait:
     timeout_ms: int
 
 
-Step: TypeAlias = list[Request] | AsNode | Traced | LatchWait | Coroutine[Any, Any, Any]
+Step: TypeAlias = (
+    list[Request] | AsNode | Traced | LatchWait | asyncio.Future[Any] | Coroutine[Any, Any, Any]
+)
 Steps: TypeAlias = Generator[Step, Any, T]
 
 _ERROR_CODES = {
