@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final, TypeVar
 
 from kvnode.core.writes.put import Delete
@@ -16,6 +17,7 @@ from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, TypedKey
+from kvnode.redis.typed.shared_writes import write_shared
 from kvnode.runtime.clients.requests import Write
 from kvproto.typed_keys import KeyType
 
@@ -60,21 +62,29 @@ def write_members(
     Raises:
         CommandError: A member is too large, the key has another type, or a request failed.
     """
+    kind = name, key_type, None in changes.values()
+    write = partial(_write_members, session, name, key_type)
+    return sum((yield from write_shared(session, kind, changes, write)))
+
+
+def _write_members(
+    session: Session, name: bytes, key_type: KeyType, changes: Mapping[bytes, bytes | None]
+) -> Steps[list[bool]]:
     key, is_first = TypedKey(session, name, key_type, writes=True), True
     if len(changes) > MEMBERS_PER_STEP:
         for member, value in changes.items():
             key.require_storable(member, value or b"")
 
-    def write(group: Sequence[bytes]) -> Steps[int]:
+    def write(group: Sequence[bytes]) -> Steps[list[bool]]:
         nonlocal key, is_first
         key, is_first = key if is_first else TypedKey(session, name, key_type, writes=True), False
         found = yield from key.open(group)
         # A member that seems to need no change is written too, because a hint may hold another.
         yield from key.write({each: changes[each] for each in group})
-        return len(found) - found.count(None)
+        return [each is not None for each in found]
 
-    present = sum((yield from in_groups(list(changes), write)))
-    if present and not any(value is not None for value in changes.values()):
+    present = [each for group in (yield from in_groups(list(changes), write)) for each in group]
+    if any(present) and not any(value is not None for value in changes.values()):
         yield from key.after_removal()
     return present
 

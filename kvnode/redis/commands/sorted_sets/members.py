@@ -31,6 +31,7 @@ from kvnode.redis.typed.member_scans import (
     scan_members,
 )
 from kvnode.redis.typed.member_writes import after_write
+from kvnode.redis.typed.shared_writes import write_shared
 from kvnode.redis.typed.summaries import SIZE_COST
 from kvnode.redis.typed.zsets import writes
 from kvnode.redis.typed.zsets.layout import Scored, member_name, score_in, scored
@@ -44,6 +45,8 @@ _OPTIONS: Final = _CONDITIONS | {b"CH"}
 
 
 def _options_of(arguments: list[bytes]) -> list[bytes]:
+    if arguments[2][:5].upper() not in _OPTIONS:
+        return []
     words = (arguments[at][:5].upper() for at in range(2, len(arguments)))
     return list(takewhile(_OPTIONS.__contains__, words))
 
@@ -181,7 +184,7 @@ def _require_compatible(options: list[bytes], pairs: int) -> None:
 
 def _add(session: Session, name: bytes, pairs: list[Scored], *, counts_changes: bool) -> Steps[int]:
     final = {member: score for score, member in pairs}
-    before = yield from writes.add(session, name, final)
+    before = yield from write_shared(session, name, final, partial(writes.add, session, name))
     if not counts_changes:
         return before.count(None)
     scores, changes = dict(zip(final, before, strict=True)), 0
