@@ -113,7 +113,7 @@ class CounterWriter(Generic[Rider]):
             if count and abs(added + by) > TOTAL_MAX:
                 break  # The sum would not fit in a total, so the rest waits for the next write.
             added, count = added + by, count + 1
-        riders = tuple(rider for _, rider in self.waiting[:count])
+        riders = tuple([rider for _, rider in self.waiting[:count]])
         self.waiting = self.waiting[count:]
         retry_ms = int(min(max(timeout_ms, 0), LIFE_MS))
         last_ms = writer_end_ms(self._name) - min(_MARGIN_MS, self._life_ms // 2) - retry_ms

@@ -29,6 +29,7 @@ _CANNOT_PROPOSE = (
     ErrorCode.STALE_EPOCH,
 )
 _UNSUPPORTED = "no reachable replica of the key supports this kind of write: "
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class Forwards:
@@ -59,29 +60,28 @@ class Forwards:
         ops.wake_by(request.deadline_us, op_id)
         if not ops.is_healthy(node):
             ops.wait_for_suspects(op_id, op)
-        ops.out.send(node, request._replace(id=op_id))
+        ops.out.send(node, _new(ClientWrite, (op_id, *request[1:])))
 
     def on_reply(
         self, op_id: int, op: ForwardOp, node: NodeNumber, reply: PutResult | Failure
     ) -> None:
         """Handle the result of a forwarded write: relay it to the client, or retry the write."""
-        if isinstance(reply, Failure) and self._try_next_proposer(op_id, op, node, reply):
+        if isinstance(reply, PutResult):
+            self._complete(op_id, op, op.on_answer(node, reply))
             return
-        is_refusal = isinstance(reply, Failure) and reply.outcome is Outcome.NOT_APPLIED
+        if self._try_next_proposer(op_id, op, node, reply):
+            return
+        is_refusal = reply.outcome is Outcome.NOT_APPLIED
         if is_refusal and op.is_optional and op.sent_to == [node]:
             del self._ops.table[op_id]
             self._start(op.origin, (op.request,))
             return
-        if isinstance(reply, Failure) and reply.code is ErrorCode.STALE_EPOCH:
+        if reply.code is ErrorCode.STALE_EPOCH:
             if op.epoch < self._ops.epoch and reply.outcome is Outcome.NOT_APPLIED:
                 self._on_stale_epoch(op_id, op, node)
                 return
             reply = reply._replace(code=ErrorCode.UNAVAILABLE)
-        elif (
-            isinstance(reply, Failure)
-            and reply.code is ErrorCode.INVALID_REQUEST
-            and not self._ops.is_up_to_date(node)
-        ):
+        elif reply.code is ErrorCode.INVALID_REQUEST and not self._ops.is_up_to_date(node):
             if self._try_another(op_id, op):
                 op.failed[node] = reply.outcome
                 return

@@ -25,9 +25,11 @@ from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clock import now_us
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
+from kvproto.traces import Trace
 
 _COUNTERS = 65_536
 """The most counters whose total a node remembers. For any other, it starts as a new writer."""
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class Requester(Protocol):
@@ -74,55 +76,40 @@ class IncrementCombiner:
         for write in writes:
             # Each scope has its own writer, so a local increment never waits for a global one.
             writer, amount = self._writers.of((write.key, write.scope)), int(write.operation.value)
-            writer.waiting.append((amount, _Waiter(write, amount, requester)))
+            writer.waiting.append((amount, _new(_Waiter, (write, amount, requester))))
             writers.append(writer)
         self._send(self._next_writes(writers))
 
     def _next_writes(self, writers: Iterable[_Writer]) -> list[_Writer]:
         """Begin the next write of each writer that has increments waiting. Return those writers."""
-        now_ms, ready = self._wall_ms(), []
+        now_ms, now, ready = self._wall_ms(), now_us(), []
         for writer in writers:
             if writer.in_flight is None and writer.waiting:
-                writer.waiting = [
-                    one for one in writer.waiting if not one[1].requester.is_cancelled
-                ]
-                deadline_us = max([one.write.deadline_us for _, one in writer.waiting], default=0)
-                timeout_ms = (deadline_us - now_us()) / 1000
-                if writer.next_write(now_ms, os.urandom, timeout_ms) is not None:
+                waiting, writer.waiting, deadline_us = writer.waiting, [], 0
+                for one in waiting:
+                    if not one[1].requester.is_cancelled:
+                        writer.waiting.append(one)
+                        deadline_us = max(deadline_us, one[1].write.deadline_us)
+                if writer.next_write(now_ms, os.urandom, (deadline_us - now) / 1000) is not None:
                     ready.append(writer)
         return ready
 
     def _send(self, writers: Sequence[_Writer]) -> None:
         """Submit the writers' current writes, in one batch for each caller."""
-        batches: dict[int, tuple[Caller, list[ClientWrite], list[Caller]]] = {}
+        if not writers:
+            return
+        batches: dict[int, tuple[Caller, list[ClientWrite], list[Trace]]] = {}
+        timestamp = self._clock.tick(self._wall_ms())
         for op_id, writer in enumerate(writers, 1):
             assert writer.in_flight is not None
-            write, caller = self._combined(op_id, writer.in_flight)
-            _, writes, callers = batches.setdefault(id(caller), (caller, [], []))
+            write, caller = _combined(op_id, writer.in_flight, timestamp)
+            _, writes, traces = batches.setdefault(id(caller), (caller, [], []))
             writes.append(write)
-            callers += [waiter.requester.caller for waiter in writer.in_flight.riders]
-        for caller, writes, callers in batches.values():
-            traces = [each.trace for each in callers if each.trace is not None]
+            for waiter in writer.in_flight.riders:
+                if (trace := waiter.requester.caller.trace) is not None:
+                    traces.append(trace)
+        for caller, writes, traces in batches.values():
             self._submitter.submit(writes, caller, traces, partial(self._on_results, writers))
-
-    def _combined(
-        self, op_id: int, pending: PendingIncrement[_Waiter]
-    ) -> tuple[ClientWrite, Caller]:
-        """Return the write for some increments, and the caller that can wait longest for it."""
-        last, expires_ms, w = pending.riders[0], 0, 0
-        for waiter in pending.riders:
-            if waiter.write.deadline_us > last.write.deadline_us:
-                last = waiter
-            expires_ms = max(expires_ms, waiter.write.operation.expires_ms)
-            w = max(w, waiter.write.w)
-        write = last.write._replace(
-            id=op_id,
-            w=w,
-            write_id=pending.write_id,
-            timestamp=self._clock.tick(self._wall_ms()),
-            operation=Increment(pending.value, expires_ms, prefers_first_replica=True),
-        )
-        return write, last.requester.caller
 
     def _on_results(self, writers: Sequence[_Writer], results: Sequence[Result]) -> None:
         reissued, finished = [], []
@@ -136,6 +123,26 @@ class IncrementCombiner:
             _answer(writer.end(may_count=may_count), result)
             finished.append(writer)
         self._send(reissued + self._next_writes(finished))
+
+
+def _combined(
+    op_id: int, pending: PendingIncrement[_Waiter], timestamp: int
+) -> tuple[ClientWrite, Caller]:
+    """Return the write for some increments, and the caller that can wait longest for it."""
+    last = pending.riders[0]
+    expires_ms, w = last.write.operation.expires_ms, last.write.w
+    for waiter in pending.riders[1:]:
+        if waiter.write.deadline_us > last.write.deadline_us:
+            last = waiter
+        expires_ms = max(expires_ms, waiter.write.operation.expires_ms)
+        w = max(w, waiter.write.w)
+    _, key, keyspace, _, deadline_us, seen, _, _, _, _, scope = last.write
+    increment = Increment(pending.value, expires_ms, prefers_first_replica=True)
+    write = _new(ClientWrite, (
+        op_id, key, keyspace, w, deadline_us, seen, pending.write_id, timestamp, increment, None,
+        scope,
+    ))  # fmt: skip
+    return write, last.requester.caller
 
 
 def _needs_new_id(writer: _Writer, result: Result) -> bool:
@@ -152,7 +159,9 @@ def _answer(waiters: Sequence[_Waiter], result: Result) -> None:
         for waiter in waiters:
             waiter.requester.on_results((result._replace(id=waiter.write.id),))
         return
-    number = int(result.number) - sum([waiter.amount for waiter in waiters])
+    _, context, acked, newer, latest, total = result
+    number = int(total) - sum([waiter.amount for waiter in waiters])
     for waiter in waiters:
         number += waiter.amount
-        waiter.requester.on_results((result._replace(id=waiter.write.id, number=b"%d" % number),))
+        own = waiter.write.id, context, acked, newer, latest, b"%d" % number
+        waiter.requester.on_results((_new(PutResult, own),))

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
-from operator import or_
+from operator import attrgetter, or_
 
 from kvnode.core.keys import decode_key
 from kvnode.core.messages import (
@@ -235,31 +235,35 @@ def _check_entry_flags(flags: int, collection: bytes) -> None:
         )
 
 
+_forwarded_columns = attrgetter(
+    "id", "keyspace", "key", "flags", "value", "expires_ms", "context", "write_id", "timestamp",
+    "w", "timeout_ms",
+)  # fmt: skip
+
+
 def encode_forwards(
     validator: Validator, message: peer_pb2.Forwards, writes: Sequence[ClientWrite]
 ) -> None:
     """Fill a peer frame with the writes that its receiver is to coordinate."""
     now, columns = validator.now_us(), message.puts
     keyspaces: dict[str, int] = {}
-    collections: list[bytes] = []
+    rows = []
     for write in writes:
         operation, expires_ms = write.operation, write.operation.expires_ms
         if write.keyspace.ttl_s is not None and has_expiry(operation):
             expires_ms = requested_expiry(expires_ms)  # Older nodes replace 0 by the default TTL.
         _, name, entry = decode_key(write.key)
         flags = _FLAGS_OF[type(operation)] | operation.is_explicit * _EXPLICIT
-        collections.append(name if entry else b"")
-        columns.id.append(write.id)
-        columns.keyspace.append(keyspaces.setdefault(write.keyspace.name, len(keyspaces)))
-        columns.key.append(entry or name)
-        columns.flags.append(flags | _IN_COLLECTION if entry else flags)
-        columns.value.append(operation.value)
-        columns.expires_ms.append(expires_ms)
-        columns.context.append(validator.signed_context(write))
-        columns.write_id.append(write.write_id)
-        columns.timestamp.append(write.timestamp)
-        columns.w.append(write.w if write.scope is None else write.scope.needed)
-        columns.timeout_ms.append(max(1, (write.deadline_us - now) // 1_000))
+        rows.append((
+            write.id, keyspaces.setdefault(write.keyspace.name, len(keyspaces)), entry or name,
+            flags | _IN_COLLECTION if entry else flags, operation.value, expires_ms,
+            validator.signed_context(write), write.write_id, write.timestamp,
+            write.w if write.scope is None else write.scope.needed,
+            max(1, (write.deadline_us - now) // 1_000), name if entry else b"",
+        ))  # fmt: skip
+    *required, collections = zip(*rows, strict=True)
+    for column, values in zip(_forwarded_columns(columns), required, strict=True):
+        column.extend(values)
     message.keyspaces.extend(keyspaces)
     if any(scopes := [write.scope for write in writes]):
         message.region.extend([scope.region if scope else "" for scope in scopes])
