@@ -26,6 +26,7 @@ from bench import (
     failover,
     feed,
     growth,
+    headlines,
     isolation,
     overload,
     own,
@@ -170,7 +171,7 @@ def grow(arguments: argparse.Namespace) -> int:
             wanted = Wanted(parent=arguments.dir, nodes=nodes)
             target = stack.enter_context(starter("kvnode")(wanted))
             side = _side(stack, target, arguments)
-            yield dataclasses.replace(side, target=growth.named(target))
+            yield Side(target=growth.named(target), load=growth.CountedLoad(side.load))
 
     results, idles = growth.grow(
         _settings(arguments),
@@ -236,10 +237,14 @@ def compare_and_set(arguments: argparse.Namespace) -> int:
 
 def isolation_cost(arguments: argparse.Namespace) -> int:
     """Print the rates of redis-benchmark with and without isolation, relative to a baseline."""
-    rows = isolation.measure(
+    where = _machine(arguments.dir)
+    measured = isolation.measure(
         arguments.baseline, seconds=arguments.seconds, rounds=arguments.rounds, parent=arguments.dir
     )
-    return _show_rows("isolation", arguments, rows)
+    made = isolation.document(machine=where, settings=_kept(arguments), measured=measured)
+    print(report.aligned(isolation.table(made)))
+    _keep(arguments.json, made)
+    return 0
 
 
 def change_feed(arguments: argparse.Namespace) -> int:
@@ -271,8 +276,9 @@ def under_overload(arguments: argparse.Namespace) -> int:
 
 
 def _show_rows(kind: str, arguments: argparse.Namespace, rows: list[dict[str, Any]]) -> int:
-    print(report.aligned([[*rows[0]], *([*map(str, row.values())] for row in rows)]))
-    _keep(arguments.json, {"kind": kind, "machine": _machine(arguments.dir), "rows": rows})
+    print(report.aligned(report.tabulated(rows)))
+    head = {"format": report.FORMAT, "kind": kind, "machine": _machine(arguments.dir)}
+    _keep(arguments.json, {**head, "settings": _kept(arguments), "rows": rows})
     return 0
 
 
@@ -330,6 +336,8 @@ def draw(arguments: argparse.Namespace) -> int:
     kept = [(path.name, _read(path)) for path in arguments.files]
     for path in page.write(kept, arguments.to, form=arguments.form, only=arguments.plots):
         print(path)
+    if readme := arguments.readme:
+        readme.write_text(headlines.updated_readme(readme.read_text(), [one for _, one in kept]))
     return 0
 
 

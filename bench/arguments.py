@@ -59,6 +59,7 @@ def _add_compare(parser: argparse.ArgumentParser) -> None:
 def _add_page(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("files", nargs="+", type=Path, metavar="FILE")
     parser.add_argument("--to", type=Path, required=True, metavar="DIR")
+    parser.add_argument("--readme", type=Path, metavar="FILE", help="update its headline table too")
     parser.add_argument(
         "--form", choices=("svg", "png"), default="svg", help="image format of the plots"
     )
@@ -290,7 +291,7 @@ def _add_scale(parser: argparse.ArgumentParser) -> None:
 def _add_growth(parser: argparse.ArgumentParser) -> None:
     _add_workload(parser)
     group = parser.add_argument_group("sizes")
-    group.add_argument("--sizes", type=_several(_positive), default=(3, 5, 9), metavar="N,...")
+    group.add_argument("--sizes", type=_several(_positive), default=(3, 6, 12), metavar="N,...")
     group.add_argument(
         "--idle", type=float, default=5.0, help="seconds for which each idle cluster is measured"
     )

@@ -21,6 +21,8 @@ from typing import Any
 from bench import driver, report, ring, usage
 from bench.driver import Result, Settings, Side
 from bench.target import Target
+from kvnode.bench.workers import RunMetrics
+from kvnode.bench.workload import Job
 
 FORMAT = 2
 _REST_S = 2.0
@@ -28,7 +30,7 @@ _REST_S = 2.0
 _IDLE = ("nodes", "idle CPU per node, ms/s", "wake-ups per node per second")
 _GROWN = (
     *("nodes", "workload", "in flight", "ops/s", "nodes us/op", "client us/op", "total us/op"),
-    *("CPU vs. smallest", "ops/frame"),
+    *("CPU vs. smallest", "messages/op"),
 )
 
 
@@ -40,6 +42,26 @@ class Idle:
     round: int
     cpu_ms: float
     wake_ups: float
+
+
+class CountedLoad:
+    """A load generator that also counts the network messages of the client and all nodes.
+
+    A message is a TCP segment with data, which on loopback holds up to 64 KiB. The kernel counts
+    them for the whole machine, which must therefore be otherwise idle.
+    """
+
+    def __init__(self, load: driver.Load) -> None:
+        """Count the messages during each run of `load`."""
+        self._load = load
+        self.pids = load.pids
+
+    def run(self, job: Job) -> RunMetrics:
+        """Run one job, and add "messages" to the client's counters."""
+        before = usage.data_segments()
+        metrics = self._load.run(job)
+        counters = {**metrics.client, "messages": usage.data_segments() - before}
+        return dataclasses.replace(metrics, client=counters)
 
 
 def grow(
@@ -153,7 +175,7 @@ def _grown(row: Mapping[str, Any]) -> list[str]:
         *(str(row["nodes"]), row["workload"], f"{row['in_flight']:,}"),
         *(f"{row['ops_per_s']:,.0f}", f"{both - client:,.0f}", f"{client:,.0f}", f"{both:,.0f}"),
         f"{row['cpu_ratio']:.2f}x",
-        f"{1 / row['client_per_op']['frames_sent']:.0f}",
+        f"{row['client_per_op']['messages']:.2f}",
     ]
 
 

@@ -9,19 +9,23 @@ from __future__ import annotations
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 from bench.driver import in_turn
 from bench.own import output
+from bench.peers.processes import program
 from bench.resp import Load, tool_rate
 from kvclient.testing.ports import Ports
 
+FORMAT = 2
 COMMANDS = ("SET", "GET", "INCR", "LPUSH", "RPOP", "HSET", "ZADD")
 _OWN = str(Path(sys.executable).with_name("kvnode"))
 _TIMEOUT_S = 120.0
-_WARM_UP_OPERATIONS = 1_000
+_CONNECTIONS = 50
+_WARM_UP_OPERATIONS_PER_S = 500
 
 
 @contextmanager
@@ -41,15 +45,25 @@ def _cluster(kvnode: str, parent: Path | None, *, isolates: bool = True) -> Iter
             run("down")
 
 
+def _rate(address: str, command: str, operations: int) -> float:
+    if command == "RPOP":  # A pop from an empty list would be only a read.
+        host, _, port = address.rpartition(":")
+        cli = [program("redis-cli", "redis-tools"), "-e", "-h", host, "-p", port]
+        while int(output([*cli, "LLEN", "mylist"], _TIMEOUT_S)) < operations + _CONNECTIONS:
+            tool_rate(address, Load("LPUSH", _CONNECTIONS, pipeline=1), operations)
+    return tool_rate(address, Load(command, _CONNECTIONS, pipeline=1), operations)
+
+
 def measure(
     baseline: str | None, *, seconds: float, rounds: int, parent: Path | None
-) -> list[dict[str, str | float]]:
-    """Return for each command the baseline's median rate, and the other sides' median ratios.
+) -> dict[str, Any]:
+    """Return the baseline's version, and for each command each side's rate in every round.
 
     Raises:
         BenchError: A program is missing or did not start, or a command failed.
     """
-    rows: list[dict[str, str | float]] = []
+    rows = []
+    version = " ".join(output([baseline or _OWN, "--version"], _TIMEOUT_S).split()[:2])
     with ExitStack() as stack:
         sides = {
             "baseline": stack.enter_context(_cluster(baseline or _OWN, parent)),
@@ -57,15 +71,33 @@ def measure(
             "not isolated": stack.enter_context(_cluster(_OWN, parent, isolates=False)),
         }
         for command in COMMANDS:
-            load = Load(command, connections=50, pipeline=1)
-            warm = [tool_rate(address, load, _WARM_UP_OPERATIONS) for address in sides.values()]
-            rates: dict[str, list[float]] = {side: [] for side in sides}
+            # The tool needs a count, so each run is sized by the rate of the side's previous run.
+            rates = {
+                side: [_rate(address, command, int(seconds * _WARM_UP_OPERATIONS_PER_S))]
+                for side, address in sides.items()
+            }
             for number in range(rounds):
                 for side in in_turn([*sides], number):
-                    rates[side].append(tool_rate(sides[side], load, int(seconds * warm[0])))
-            base = rates.pop("baseline")
-            rows.append({"command": command, "baseline ops/s": round(statistics.median(base))})
-            for side, own in rates.items():
-                ratios = [rate / other for rate, other in zip(own, base, strict=True)]
-                rows[-1][side] = round(statistics.median(ratios), 2)
-    return rows
+                    rates[side].append(_rate(sides[side], command, int(seconds * rates[side][-1])))
+            rows.append({"command": command, **{side: each[1:] for side, each in rates.items()}})
+    return {"baseline": version, "rows": rows}
+
+
+def document(
+    *, machine: Mapping[str, Any], settings: Mapping[str, Any], measured: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the JSON document with all results."""
+    head = {"format": FORMAT, "kind": "isolation", "machine": machine, "settings": settings}
+    return {**head, **measured}
+
+
+def table(kept: Mapping[str, Any]) -> list[list[str]]:
+    """Return the table for a result document, starting with its header row."""
+    sides = ("isolated", "not isolated")
+    lines = [["command", f"{kept['baseline']} ops/s", *sides]]
+    for row in kept["rows"]:
+        lines.append([row["command"], f"{statistics.median(row['baseline']):,.0f}"])
+        for side in sides:
+            ratios = [own / base for own, base in zip(row[side], row["baseline"], strict=True)]
+            lines[-1].append(f"{statistics.median(ratios):.2f}x")
+    return lines

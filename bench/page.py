@@ -1,12 +1,12 @@
 """Generates the results page, in Markdown with plots, from saved result files.
 
-Each file becomes one section, with its commit and machine, the caveats for each store, and its
-tables.
+The page begins with the machine and the targets. Each file then becomes one section.
 
 Invariants:
 - A ratio is the median of the per-round ratios, never a ratio of medians.
 - Failed operations are always reported.
-- Each section names the commit that was measured, and says if the tree had uncommitted changes.
+- The page names the commit that was measured, and says if the tree had uncommitted changes. A
+  section from another commit or machine names its own.
 - The page has no manual edits, so the same files always produce the same page.
 """
 
@@ -17,7 +17,19 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bench import cas, data_types, growth, regions, resp, scale, single, starting
+from bench import (
+    cas,
+    data_types,
+    growth,
+    headlines,
+    isolation,
+    regions,
+    report,
+    resp,
+    scale,
+    single,
+    starting,
+)
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.workload import WORKLOADS
@@ -27,14 +39,20 @@ Document: TypeAlias = Mapping[str, Any]
 OURS = "kvnode"
 PAGE = "README.md"
 FORMAT = 2
+_SETUP = ("commit", "processor", "processors", "system", "python", "packages")
 _HEAD = """# Benchmark results
 
 `python -m bench page` generates this page from the result files in this directory. The
 [benchmark guide](../README.md) explains the workloads, the columns and each store's guarantees.
 
-All nodes and the load generator shared one machine. Each figure is the median over several rounds.
-Each section names the commit that it measured. Compare figures only within a section, and treat
-them as noisy where "other CPU" is above 0.1.
+All nodes and the load generator shared one machine. Unless a section says otherwise, each store has
+three nodes, and syncs writes to disk before it acknowledges them. Figures and ratios are medians
+over alternating rounds. They are noisy where "other CPU" is above 0.1.
+"""
+_TARGETS = """## Targets
+
+The ratio divides kvnode's figure by the other's in the same round, and the range covers all rounds.
+Latencies were measured through each store's Python client.
 """
 
 
@@ -87,10 +105,15 @@ def render(
     for name, document in documents:
         if document.get("format") != FORMAT or document.get("kind") not in _SECTIONS:
             raise BenchError(f"{name}: not a result file of `python -m bench` in format {FORMAT}")
-    parts = [_HEAD]
+    first = documents[0][1]["machine"]
+    parts = [_HEAD, _origin(first)]
+    if len(targets := headlines.targets([document for _, document in documents])) > 1:
+        parts += [_TARGETS, "\n".join(_markdown_tables([targets]))]
     plots: list[Plot] = []
     for name, document in documents:
         lines, drawn = _SECTIONS[document["kind"]](name, document)
+        if any(document["machine"][field] != first[field] for field in _SETUP):
+            lines.insert(1, _origin(document["machine"]))
         drawn = [one for one in drawn if only is None or one.stem in only]
         parts += [
             "\n".join(lines).rstrip() + "\n",
@@ -112,7 +135,7 @@ def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         title += ", with native benchmark tools"
     if settings.get("durability") == "defaults":
         title += ", with default durability"
-    lines = [*_origin(name, document, title), *_notes(document["notes"])]
+    lines = [*_heading(name, title), *_notes(document["notes"])]
     lines += [*_table(rows), *_per_key(rows), *_failures(rows)]
     plots = []
     for size in dict.fromkeys(row["value_bytes"] for row in rows):
@@ -127,7 +150,9 @@ def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     runs = document["runs"]
-    lines = [*_origin(name, document, "Killing a node under load")]
+    lines = _heading(name, "Killing a node under load")
+    if document["settings"].get("durability") == "defaults":
+        lines.append("Each store uses its default durability settings.\n")
     lines += _notes({run["system"]: run["notes"] for run in runs})
     head = (
         "store",
@@ -153,17 +178,30 @@ def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 
 def _grown(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "Every key has three replicas. The nodes share the processors, so compare CPU time and\n"
+        "messages, not throughput. A message is a TCP segment with data, from the client or a\n"
+        "node, including heartbeats. The last table times computations on a simulated ring.\n"
+    )
     lines = [
-        *_origin(name, document, "Cost of larger clusters"),
+        *_heading(name, "Cost of larger clusters"),
+        about,
         *_markdown_tables(growth.tables(document)),
+        *_failures(document["medians"]),
     ]
     return lines, [Plot(_stem(name), "growth", (document["medians"], document["idle"]))]
 
 
 def _scaled(name: str, document: Document) -> tuple[list[str], list[Plot]]:
-    most = max(row["keys"] for row in document["medians"])
-    lines = [*_origin(name, document, f"Reads with up to {most:,} keys, and after a restart")]
-    if not document["is_disk_cold"]:
+    about = (
+        "Reads choose their keys uniformly, and the page cache is warm. The memory is the largest\n"
+        "resident size of any node.\n"
+    )
+    lines = [*_heading(name, "Cost of more keys"), about]
+    runs = [*document["reads"], *document["starts"]]
+    if failed := sum(sum(run["faults"].values()) for run in runs):
+        lines.append(f"**Failed**: {failed:,} reads.\n")
+    if document["starts"] and not document["is_disk_cold"]:
         lines.append(
             "The page cache was not dropped before the restarts, because that needs root.\n"
         )
@@ -173,7 +211,7 @@ def _scaled(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 
 def _started(name: str, document: Document) -> tuple[list[str], list[Plot]]:
-    lines = [*_origin(name, document, "Startup time of a new cluster")]
+    lines = [*_heading(name, "Startup time of a new cluster")]
     return [*lines, *_markdown_tables([starting.table(document)])], []
 
 
@@ -182,7 +220,7 @@ def _single(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "Values have 100 bytes, and a range returns ten entries. The Python calls are those of\n"
         "the client and all three nodes together.\n"
     )
-    lines = [*_origin(name, document, "Operations with one request in flight"), about]
+    lines = [*_heading(name, "Operations with one request in flight"), about]
     return [*lines, *_markdown_tables([single.table(document)])], []
 
 
@@ -195,7 +233,7 @@ def _compared_and_set(name: str, document: Document) -> tuple[list[str], list[Pl
         "Errors are attempts that timed out or failed otherwise, in all rounds together.\n"
     )
     title = f"Compare-and-set of one key on {listed([*document['notes']])}"
-    lines = [*_origin(name, document, title), about, *_notes(document["notes"])]
+    lines = [*_heading(name, title), about, *_notes(document["notes"])]
     return [*lines, *_markdown_tables([cas.table(document)])], []
 
 
@@ -207,17 +245,39 @@ def _redis_protocol(name: str, document: Document) -> tuple[list[str], list[Plot
         "disk has a write, and reads from memory, whereas kvnode waits for two nodes in both\n"
         "cases. There are 10,000 keys, and values have 100 bytes.\n"
     )
-    lines = [*_origin(name, document, "The Redis protocol"), about]
+    lines = [*_heading(name, "The Redis protocol"), about]
     return [*lines, *_markdown_tables([resp.table(document)])], []
+
+
+def _isolation(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "`redis-benchmark` has 50 connections to one node. The ratios divide this commit's rate,\n"
+        "with `isolate_commands` (the default) and without, by the rate in the second column.\n"
+    )
+    lines = [*_heading(name, "Redis commands and their isolation"), about]
+    return [*lines, *_markdown_tables([isolation.table(document)])], []
+
+
+def _feed(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        f"Throughput is measured with {document['settings']['in_flight']:,} puts in flight, and "
+        "latency with one put after a pause.\n"
+        "A delay is negative if the event arrives before the put's acknowledgement.\n"
+    )
+    lines = [*_heading(name, "The change feed"), about]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
 def _regions(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         "Two regions have three nodes each, and a relay delays the traffic between them. One\n"
         "client has one request in flight, and values have 100 bytes. Catching up lasts from the\n"
-        "end of a cut until every node has every key, and is measured once for each delay.\n"
+        "end of a cut until every node has every key, and is measured once for each delay. It\n"
+        "includes fixed pauses, which the last row subtracts, and `remote_exchange_keys_per_s`\n"
+        "limits its rate with either delay. The targets are at most 1.2 times for local requests,\n"
+        "1.3 round trips for a global put, and 2 times for catching up.\n"
     )
-    lines = [*_origin(name, document, "Regions"), about]
+    lines = [*_heading(name, "Regions"), about]
     return [*lines, *_markdown_tables([regions.table(document)])], []
 
 
@@ -227,14 +287,14 @@ def _data_types(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "rounds. The CPU time and the Python calls are those of all nodes, per command. ZADD\n"
         "gives a member a new score. A sliding window repeats ZREMRANGEBYSCORE, ZCARD and ZADD.\n"
     )
-    lines = [*_origin(name, document, "Data types"), about]
+    lines = [*_heading(name, "Data types"), about]
     return [*lines, *_markdown_tables(data_types.tables(document))], []
 
 
 def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
     """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
-        for cells in (head, ["---:"] * len(head), *rows):
+        for cells in (head, ["---"] + ["---:"] * (len(head) - 1), *rows):
             yield "| " + " | ".join(cells) + " |"
         yield ""
 
@@ -248,6 +308,8 @@ _SECTIONS = {
     "single": _single,
     "cas": _compared_and_set,
     "resp": _redis_protocol,
+    "isolation": _isolation,
+    "feed": _feed,
     "regions": _regions,
     "types": _data_types,
 }
@@ -261,26 +323,22 @@ def _stem(name: str) -> str:
     return name.partition(".")[0]
 
 
-def _origin(name: str, document: Document, title: str) -> Iterator[str]:
-    machine, settings = document["machine"], document["settings"]
+def _heading(name: str, title: str) -> list[str]:
+    return [f"## {title}\n", f"Data: `{name}`.\n"]
+
+
+def _origin(machine: Mapping[str, Any]) -> str:
     packages = ", ".join(
         f"{package} {version}" for package, version in machine["packages"].items() if version
     )
     commit = f"commit `{machine['commit'].removesuffix('+')}`"
     if machine["commit"].endswith("+"):
         commit += " **with uncommitted changes**"
-    if settings.get("durability", "synced") == "synced":
-        durability = "Writes are synced to disk before they are acknowledged."
-    else:
-        durability = "Each store uses its default durability settings."
-    seed = f" Seed {settings['seed']}." if "seed" in settings else ""
-    yield f"## {title}\n"
-    yield f"Measured on {machine['when'][:10]} at {commit}. {durability} Data: `{name}`.\n"
-    yield (
-        f"<details><summary>Machine and versions</summary>\n\n{machine['processors']} processors "
+    return (
+        f"Measured on {machine['when'][:10]} at {commit}, with {machine['processors']} processors "
         f"({machine['processor']}), {machine['system']}, Python {machine['python']}, {packages}. "
         f"The median fdatasync took {machine['sync_p50_ms']:.2f} ms, and the load average before "
-        f"the run was {machine['load_average']:.1f}.{seed}\n\n</details>\n"
+        f"the run was {machine['load_average']:.1f}.\n"
     )
 
 

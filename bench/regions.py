@@ -1,7 +1,10 @@
 """Measures what a slow link between two regions of three nodes costs.
 
-The latencies come from one cluster, whose delay is switched on and off in alternating runs. Each
-catch-up gets a new cluster. The traffic between regions crosses the relay even without a delay.
+The latencies come from one cluster, whose delay is switched on and off in alternating runs. The
+traffic between regions crosses the relay even without a delay.
+
+Each delay gets a new cluster for catching up. Part of that time is fixed pauses, which pull the
+ratio towards 1. A catch-up on a hundredth of the writes measures them, so they can be subtracted.
 """
 
 from __future__ import annotations
@@ -74,14 +77,14 @@ def _latencies(db: Client, seconds: float) -> Iterator[tuple[str, float]]:
             yield f"{name} p99, ms", sorted(took_ms)[len(took_ms) * 99 // 100]
 
 
-def _catch_up_s(cluster: LocalCluster, db: Client, writes: int) -> float:
+def _catch_up_s(cluster: LocalCluster, db: Client, keys: range) -> float:
     """Write new keys during a cut, and return the time from healing until every node has them."""
     cluster.links().cut("us")
-    for first in range(0, writes, _BATCH):
-        db.put_many({b"missed:%d" % at: _VALUE for at in range(first, min(first + _BATCH, writes))})
+    for first in range(0, len(keys), _BATCH):
+        db.put_many({b"missed:%d" % at: _VALUE for at in keys[first : first + _BATCH]})
     cluster.links().heal()
     began = time.perf_counter()
-    while not all(one and one.records >= len(_KEYS) + writes for one in db.status().values()):
+    while not all(one and one.records >= len(_KEYS) + keys.stop for one in db.status().values()):
         if time.perf_counter() - began > _TIMEOUT_S:
             raise BenchError(f"region us did not catch up within {_TIMEOUT_S:.0f} s")
         time.sleep(_POLL_S)
@@ -112,7 +115,12 @@ def measure(
     for side, delay_ms in _SIDES.items():
         with _started(parent) as (cluster, db):
             cluster.links().delay(delay_ms)
-            record(side, f"catching up on {writes:,} writes, s", _catch_up_s(cluster, db, writes))
+            few = writes // 100
+            short_s = _catch_up_s(cluster, db, range(few))
+            record(side, f"catching up on {few:,} writes, s", short_s)
+            long_s = _catch_up_s(cluster, db, range(few, few + writes))
+            record(side, f"catching up on {writes:,} writes, s", long_s)
+            record(side, "the difference between these two, s", long_s - short_s)
     return [*rows.values()]
 
 

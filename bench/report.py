@@ -95,6 +95,11 @@ def table(rows: Sequence[dict[str, Any]], *, cpu: bool) -> str:
     return "\n".join([text, *_warnings(rows)])
 
 
+def tabulated(rows: Sequence[Mapping[str, object]]) -> list[list[str]]:
+    """Return rows with the same keys as a table, whose header row has the keys."""
+    return [[*rows[0]], *([*map(str, row.values())] for row in rows)]
+
+
 def aligned(lines: Sequence[Sequence[str]]) -> str:
     """Format rows of cells as right-aligned columns."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]

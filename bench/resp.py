@@ -28,7 +28,7 @@ from kvnode.bench.store import TIMEOUT_S
 
 FORMAT = 2
 COMMANDS = ("SET", "GET", "INCR")
-SHAPES = ((1, 1), (1, 16), (50, 1), (50, 16))
+SHAPES = ((1, 1), (50, 1), (50, 16))
 """The numbers of connections, and of pipelined commands on each."""
 
 _KEYS = 10_000

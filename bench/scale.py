@@ -22,6 +22,7 @@ from typing import Any
 
 from bench import usage
 from bench.cluster import configured, serving
+from bench.driver import in_turn
 from bench.filled import fill, let_rest
 from kvclient.testing.ports import Ports
 from kvnode.bench import summary
@@ -105,7 +106,7 @@ def _compare(plan: Plan, clusters: dict[int, LocalCluster], tell: Report) -> lis
         loads = {keys: stack.enter_context(_load(one)) for keys, one in clusters.items()}
         for number in range(plan.rounds):
             for in_flight in IN_FLIGHT:
-                for keys, cluster in clusters.items():
+                for keys, cluster in in_turn([*clusters.items()], number):
                     job = _reads(plan, keys, in_flight=in_flight, draw="uniform", seed=number)
                     run = _run(loads[keys], cluster, job)
                     runs.append({"round": number, "keys": keys, "in_flight": in_flight} | run)

@@ -62,6 +62,13 @@ def read(pids: Mapping[str, int]) -> Usage:
     )
 
 
+def data_segments() -> int:
+    """Return the number of TCP segments with new data that the whole machine has sent."""
+    lines = (PROC / "net/netstat").read_text().splitlines()
+    names, counts = (line.split() for line in lines if line.startswith("TcpExt:"))
+    return int(counts[names.index("TCPOrigDataSent")])
+
+
 def switches(pid: int) -> int:
     """Return the number of voluntary context switches of all threads of a process."""
     told = (path.read_text() for path in (PROC / f"{pid}/task").glob("*/status"))

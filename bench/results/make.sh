@@ -1,20 +1,21 @@
 #!/usr/bin/env bash
-# Repeats every measurement, and replaces the page, data and plots in this directory. It takes about
-# 18 minutes, and needs an otherwise idle machine.
+# Repeats every measurement, and replaces the page, data and plots in this directory, and the table in
+# the project's README. It takes about 17 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
 #     make.sh --smoke    try the steps briefly, and write the page to a temporary directory
 #
-# It needs etcd, Redis, Go, Java and Maven (see bench/README.md), and
-# `pip install -e '.[peers,page]'`.
+# It needs etcd, Redis, Go, a C compiler, the repository's history, and
+# `pip install -e '.[peers,page]' hatchling`.
 # Failed operations are reported on the page. If a step produces no result, nothing is replaced, and
 # the next run on the same commit repeats only the missing steps.
 set -u
 cd "$(dirname "$0")/../.." || exit
 unset PYTHONDONTWRITEBYTECODE
 python=python
-[[ -x .venv/bin/python ]] && python=.venv/bin/python
+[[ -x .venv/bin/python ]] && python=$PWD/.venv/bin/python
+release=614f81c6 # 0.3.0, the baseline of the Redis commands
 
 is_smoke=
 [[ ${1-} == --smoke ]] && is_smoke=1 && shift
@@ -35,15 +36,11 @@ if [[ ! $is_smoke ]]; then
     # Overwriting a tracked result file would mark all later steps as made with uncommitted changes.
     new=$(git rev-parse --git-path "bench-results-$(git rev-parse HEAD)")
     to=bench/results
-    short=() short_failover=() once=() few_keys=() short_cas=() short_resp=()
+    readme=(--readme README.md)
 else
     to=$(mktemp -d) || exit
     new=$to/new
-    once=(--rounds 1) few_keys=(--keys 20)
-    short=(--seconds 0.1 --warm 0.05 --keys 1000 "${once[@]}")
-    short_failover=(--seconds 2 --kill-after 1 "${once[@]}")
-    short_cas=(--seconds 0.1 --warm 0 "${once[@]}")
-    short_resp=(--seconds 0.05 "${once[@]}")
+    readme=()
 fi
 mkdir -p "$new" || exit
 
@@ -53,42 +50,60 @@ type -P etcd redis-server redis-cli redis-benchmark >/dev/null || {
     exit 1
 }
 "$python" -c 'import aetcd, matplotlib, redis, bench.peers.own_etcd as tool; tool.built()' || exit
-if [[ $chosen == *" cas-cassandra "* ]]; then
-    "$python" -c 'import bench.peers.cassandra as store; store.fetched()' || exit
-fi
+
+# Both versions run with a C extension that is built from their own source.
+old=$(mktemp -d) || exit
+trap 'rm -rf "$old"' EXIT
+git archive "$release" kvnode client proto | tar -x -C "$old" || exit
+for tree in . "$old"; do
+    KVNODE_REQUIRE_EXTENSION=1 "$python" -c \
+        'import hatch_build, pathlib, sys; hatch_build.compiled(pathlib.Path(sys.argv[1]))' "$tree" || exit
+done
+cat >"$old/run" <<END
+#!/bin/sh
+cd "$old" && PYTHONPATH="$old:$old/client:$old/proto" exec "$python" -m kvnode.cli.main "\$@"
+END
+chmod +x "$old/run"
 
 files=() missing=()
+# step NAME ARGUMENT... -- ARGUMENT...: only --smoke uses the arguments after "--".
 step() {
-    local name=$1.json.gz began=$SECONDS
+    local name=$1.json.gz began=$SECONDS words=() word
     if [[ $chosen != *" $1 "* ]]; then
         [[ -e bench/results/$name ]] && files+=("bench/results/$name")
         return
     fi
     shift
-    [[ -e $new/$name ]] || "$python" -m bench "$@" --json "$new/$name"
+    for word in "$@" --rounds 1; do
+        [[ $word == -- && ! $is_smoke ]] && break
+        [[ $word == -- ]] || words+=("$word")
+    done
+    [[ -e $new/$name ]] || "$python" -m bench "${words[@]}" --json "$new/$name"
     [[ -e $new/$name ]] || missing+=("$name")
     files+=("$new/$name")
     echo "== $name took $((SECONDS - began)) s" >&2
 }
-run=(run --value-bytes 100 --seconds 1 --warm 0.2)
+load=(--workload put,get --value-bytes 100 --seconds 0.8 --warm 0.2)
+short=(--seconds 0.1 --warm 0.05 --keys 1000)
 
-step synced "${run[@]}" --systems kvnode,etcd,redis --workload put,get --in-flight 1,16,128,1024 --rounds 3 "${short[@]}"
-step own "${run[@]}" --generator own --systems kvnode,etcd,redis --workload put,get --in-flight 16,1024 --seconds 1.5 --rounds 5 "${short[@]}"
-step own-single "${run[@]}" --generator own --systems kvnode,etcd --workload put,get --in-flight 1 --seconds 0.6 --rounds 5 "${short[@]}"
-step chain "${run[@]}" --systems kvnode,etcd,chain --workload put,get --in-flight 1 --seconds 0.6 --rounds 5 "${short[@]}"
-step single single "${few_keys[@]}" "${once[@]}"
-step cas cas --systems kvnode,etcd "${short_cas[@]}"
-step cas-cassandra cas --systems kvnode,cassandra --seconds 3 "${short_cas[@]}"
-step resp resp "${short_resp[@]}"
-step many "${run[@]}" --workload put-many,get-many --in-flight 1 --rounds 5 "${short[@]}"
-step failover failover --systems kvnode,etcd,redis --rate 200 --seconds 14 --kill-after 2 --rounds 3 "${short_failover[@]}"
-step regions regions "${short_resp[@]}" "${few_keys[@]}"
-step start start --rounds 3 "${once[@]}"
+step synced run "${load[@]}" --systems kvnode,etcd,redis,chain --in-flight 1,128 --rounds 5 -- "${short[@]}"
+step own run "${load[@]}" --generator own --systems kvnode,etcd --workload put --in-flight 1,16,1024 --seconds 1.5 --rounds 5 -- "${short[@]}"
+step cas cas --systems kvnode,etcd --seconds 1 --rounds 5 -- --seconds 0.1 --warm 0
+step isolation isolation --baseline "$old/run" --seconds 0.8 --rounds 5 -- --seconds 0.1
+step resp resp --seconds 0.5 -- --seconds 0.05
+step single single --rounds 3 -- --keys 20
+step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
+step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1
+step growth growth "${load[@]}" --in-flight 1,128 --keys 2000 --idle 1 --partitions 4096 -- "${short[@]}" --sizes 3,12
+step scale scale --starts 0 --seconds 1 -- --keys 1000,50000 --seconds 0.1
+step regions regions -- --keys 100 --seconds 0.1
+step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1
+step start start --rounds 3 --
 
 if ((${#missing[@]})); then
     echo "nothing was replaced, because these results are missing: ${missing[*]}" >&2
     exit 1
 fi
-"$python" -m bench page "${files[@]}" --plots synced-100B,failover --to "$new" >/dev/null || exit
+"$python" -m bench page "${files[@]}" --plots failover "${readme[@]}" --to "$new" >/dev/null || exit
 (($#)) || rm -f "$to"/*.json.gz "$to"/*.svg
 mv "$new"/* "$to" && rmdir "$new" && echo "wrote $to/README.md in $SECONDS s"

@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -74,6 +75,9 @@ def test_relative_cpu_time_is_the_median_of_the_per_round_ratios() -> None:
         for number in range(3)
         for nodes in (3, 5)
     ]
+    results = [
+        replace(one, figures=replace(one.figures, client={"messages": 2_500})) for one in results
+    ]
     for number, times in enumerate((2, 3, 9)):
         results[2 * number + 1].cpu_s.update(n1=(40 * times - 10) * 1e-3)
     idles = [
@@ -83,8 +87,8 @@ def test_relative_cpu_time_is_the_median_of_the_per_round_ratios() -> None:
     made = growth.document(machine={}, settings={}, results=results, idles=idles, rings=[])
     grown, idle, rings = growth.tables(json.loads(json.dumps(made)))
     assert [(line[0], *line[-3:]) for line in grown[1:]] == [
-        ("3", "40", "1.00x", "10"),
-        ("5", "120", "3.00x", "10"),
+        ("3", "40", "1.00x", "2.50"),
+        ("5", "120", "3.00x", "2.50"),
     ]
     assert idle[1:] == [["3", "9.0", "300"]]
     assert len(rings) == 1

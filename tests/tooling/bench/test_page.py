@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from bench import __main__ as command
-from bench import failover, page, regions, report, single
+from bench import failover, headlines, isolation, page, regions, report, single
 from bench.__main__ import main
 from tests.tooling.bench.results import MACHINE, a_loss
 from tests.unit.bench.builders import a_job, a_result
@@ -91,7 +91,7 @@ def test_a_global_put_is_compared_with_the_round_trip_and_a_local_one_with_no_de
     assert "| global put p50, ms | 2.00 | 88.00 | 1.10 round trips |" in text
 
 
-def test_published_page_matches_its_result_files_and_plots() -> None:
+def test_published_page_and_readme_match_the_result_files_and_plots() -> None:
     directory = Path(page.__file__).parent / "results"
     published = (directory / page.PAGE).read_text()
     names = re.findall(r"Data: `(.+?)`", published)
@@ -99,6 +99,25 @@ def test_published_page_matches_its_result_files_and_plots() -> None:
     documents = [(name, command._read(directory / name)) for name in names]
     plots = [path.stem for path in directory.glob("*.svg")]
     assert page.render(documents, only=plots)[0] == published
+    readme = (directory.parents[1] / "README.md").read_text()
+    assert headlines.updated_readme(readme, [one for _, one in documents]) == readme
+
+
+def test_only_a_section_from_another_commit_names_its_own() -> None:
+    other = {**results(), "machine": {**MACHINE, "commit": "decade"}}
+    text, _ = page.render([("a.json", results()), ("b.json", results()), ("c.json", other)])
+    named = re.findall(r"(?:commit|Data:) `(.+?)`", text)
+    assert named == ["c0ffee", "a.json", "b.json", "decade", "c.json"]
+
+
+def test_a_target_is_judged_by_the_median_of_the_per_round_ratios() -> None:
+    rates = {"baseline": [10, 20, 40], "isolated": [20, 80, 80]}
+    measured = {"baseline": "old", "rows": [{"command": one, **rates} for one in ("ZADD", "RPOP")]}
+    document = isolation.document(machine=MACHINE, settings={}, measured=measured)
+    assert [row[2:] for row in headlines.targets([document])[1:]] == [
+        ["80", "20", "2.00x", "2.00 to 4.00", "at least 1.5", "yes"],
+        ["80", "20", "2.00x", "2.00 to 4.00", "at least 3", "**no**"],
+    ]
 
 
 def test_page_reports_failed_operations() -> None:
