@@ -16,6 +16,8 @@ from kvnode.bench.histogram import Histogram
 Json: TypeAlias = Mapping[str, Any]
 
 _README_HEAD = "| measurement | kvnode | etcd |\n|---|---:|---:|\n"
+_PRECISE_MS = 10
+"""Shorter latencies are shown with decimals."""
 _BASELINE_TARGETS = {"SET": 1.0, "GET": 1.0, "INCR": 1.5, "ZADD": 1.5, "RPOP": 3.0}
 
 
@@ -32,8 +34,9 @@ class Comparison(NamedTuple):
 
     def medians(self) -> list[str]:
         """Format the medians of both sides."""
-        form = "{:,.2f} ms" if self.is_latency else "{:,.0f}"
-        return [form.format(median(side)) for side in (self.ours, self.theirs)]
+        unit = " ms" if self.is_latency else ""
+        values = median(self.ours), median(self.theirs)
+        return [f"{one:,.{2 if unit and one < _PRECISE_MS else 0}f}{unit}" for one in values]
 
 
 def targets(documents: Sequence[Json]) -> list[list[str]]:
