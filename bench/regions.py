@@ -107,6 +107,7 @@ def measure(
         report(f"{side}  {figure}  {value:.2f}")
 
     with _started(parent) as (cluster, db):
+        dict(_latencies(db, seconds))  # The warm-up would otherwise slow only the direct side.
         for number in range(rounds):
             for side in in_turn(tuple(_SIDES), number):
                 cluster.links().delay(_SIDES[side])

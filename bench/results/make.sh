@@ -11,6 +11,7 @@
 # Failed operations are reported on the page. If a step produces no result, nothing is replaced, and
 # the next run on the same commit repeats only the missing steps.
 set -u
+trap 'exit 130' INT # An interrupted step must not start the next one.
 cd "$(dirname "$0")/../.." || exit
 unset PYTHONDONTWRITEBYTECODE
 python=python
