@@ -17,7 +17,8 @@ from typing import Any
 from bench.driver import in_turn
 from bench.own import output
 from bench.peers.processes import program
-from bench.resp import Load, tool_rate
+from bench.resp import Load, tool_rate, tool_values
+from kvclient import Client
 from kvclient.testing.ports import Ports
 
 FORMAT = 2
@@ -40,7 +41,10 @@ def _cluster(kvnode: str, parent: Path | None, *, isolates: bool = True) -> Iter
             run(f"up --detach --nodes 3 --base-port {ports.numbers[0]}")
             if not isolates:
                 run("keyspace alter default --no-isolate-commands")
-            yield f"127.0.0.1:{ports.numbers[1]}"
+            address = f"127.0.0.1:{ports.numbers[1]}"
+            with Client(address, timeout=_TIMEOUT_S) as db:
+                db.put_many(tool_values())  # Otherwise a slower side's GETs would miss more often.
+            yield address
         finally:
             run("down")
 

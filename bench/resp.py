@@ -68,6 +68,11 @@ def _replicated_redis(parent: Path | None) -> Iterator[str]:
         yield f"127.0.0.1:{ports[0]}"
 
 
+def tool_values() -> dict[bytes, bytes]:
+    """Return a value for every key that the tool's GET can read."""
+    return {b"key:%012d" % key: _VALUE for key in range(_KEYS)}
+
+
 def tool_rate(address: str, load: Load, operations: int) -> float:
     """Run redis-benchmark, and return its operations per second. An error reply fails the run."""
     host, _, port = address.rpartition(":")
@@ -110,7 +115,7 @@ async def _measure(
         load: {side: [] for side in _SIDES} for load in loads
     }
     async with kvclient.AsyncClient(where, timeout=_TOOL_TIMEOUT_S) as db:
-        await db.put_many({b"key:%012d" % key: _VALUE for key in range(_KEYS)})
+        await db.put_many(tool_values())
         await asyncio.to_thread(tool_rate, redis, Load("SET", 50, 16), 5 * _KEYS)
         # The first round is the warm-up. Its rates size the runs of the tool, which needs a count.
         for round_number in range(1 + rounds):
