@@ -65,6 +65,7 @@ class Stream(asyncio.Protocol):
         self._is_full = False
         self._status: Status | None = None
         self._waiters: dict[asyncio.Future[None], None] = {}
+        self._on_change: Callable[[], None] | None = None
         self._reader: asyncio.Future[bool] | None = None
         """The future on which `read_each` sleeps. Messages are handled only while it is pending."""
         self._handle: Callable[[bytes], object]
@@ -154,6 +155,10 @@ class Stream(asyncio.Protocol):
         else:
             self._flush()
 
+    def call_on_change(self, callback: Callable[[], None]) -> None:
+        """Call back once when the stream may have become writable, replacing any earlier call."""
+        self._on_change = callback
+
     async def ping(self) -> None:
         """Ping the peer and wait for its acknowledgement, or raise StreamEnded."""
         number = self._connection.ping()
@@ -215,7 +220,7 @@ class Stream(asyncio.Protocol):
         if self._unread_bytes > _UNREAD_BYTES_MAX and not self._is_paused and self._status is None:
             self._is_paused = True
             self._transport.pause_reading()
-        if self._waiters:
+        if self._waiters or self._on_change is not None:
             self._wake_waiters()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -289,6 +294,9 @@ class Stream(asyncio.Protocol):
             del self._waiters[waiter]
 
     def _wake_waiters(self) -> None:
+        callback, self._on_change = self._on_change, None
+        if callback is not None:
+            callback()
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)

@@ -205,7 +205,7 @@ _LATENCY_WINDOW = 8
 class NodeConnection:
     """The client's state for one node: its queued and its unanswered operations.
 
-    `wake` is called when an operation is queued, and the task that writes to the stream then calls
+    `wake` is called when an operation is queued, and the stream's writer then calls
     `wait_s` and `take`. `listen` returns the times of the node's last activity on the main stream
     and on the separate stream for large values (the bulk stream).
     """

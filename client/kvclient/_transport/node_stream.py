@@ -3,7 +3,7 @@
 This module performs the I/O that a `NodeConnection` and the engine decide on.
 
 Invariants:
-- At most one write is in progress.
+- A frame is written only while the stream has room for it.
 - The end of a stream is reported to the engine exactly once, whatever its cause.
 - `close` leaves no task behind.
 """
@@ -14,6 +14,7 @@ import asyncio
 import logging
 import os
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from typing import Protocol
 
@@ -93,7 +94,9 @@ class NodeStream:
         self._closing = asyncio.Event()
         self.is_settled = asyncio.Event()
         """Set once the first connection attempt has succeeded or failed."""
-        self._wake: asyncio.Future[None] = self._loop.create_future()
+        self._is_write_due = False
+        self._write_context = Context()
+        self._write_timer: asyncio.TimerHandle | None = None
         self.connection = NodeConnection(
             node,
             number=number,
@@ -208,60 +211,58 @@ class NodeStream:
     # ---- sending and receiving messages ----
 
     async def _serve(self, stream: ClientEnd) -> str:
-        assert self._progress is not None
-        writer = self._loop.create_task(self._write(stream, self._progress))
+        # After a reconnect, request the topology with epoch 0: members may have new addresses.
+        wants_topology = self._has_connected or self._is_rejected
         try:
+            if stream.is_writable:  # Otherwise the stream has ended, and reading reports why.
+                epoch = 0 if wants_topology else self._engine.router.epoch
+                stream.write_nowait(self._hello(epoch=epoch))
+                self._has_connected = True
             await stream.read_each(self._on_frame)
             return "closed the stream"
         finally:
             self._on_waiting(0)
-            stream.cancel()
-            writer.cancel()
-            await asyncio.gather(writer, return_exceptions=True)
+            if self._write_timer is not None:
+                self._write_timer.cancel()
 
     def _on_waiting(self, count: int) -> None:
         """Record the number of this client's operations that the node reports as queued."""
         self._engine.metrics.waiting += count - self.connection.waiting
         self.connection.waiting = count
 
-    async def _write(self, stream: ClientEnd, progress: TransferProgress) -> None:
-        """Send frames as they become due. The stream is cancelled when this ends."""
-        connection, loop = self.connection, self._loop
-        router, metrics = self._engine.router, self._engine.metrics
-        timer: asyncio.TimerHandle | None = None
+    def _write(self) -> None:
+        """Send the frames that are due, and arrange to be called again if operations remain."""
+        self._is_write_due = False
+        if self._write_timer is not None:
+            self._write_timer.cancel()
+            self._write_timer = None
+        connection, stream, progress = self.connection, self._stream, self._progress
+        if stream is None or progress is None:
+            return
         try:
-            # After a reconnect, request the topology with epoch 0: members may have new addresses.
-            wants_topology = self._has_connected or self._is_rejected
-            await stream.write(self._hello(epoch=0 if wants_topology else router.epoch))
-            self._has_connected = True
-            while True:
-                wait_s = connection.wait_s(now := loop.time()) if connection.outbox else None
-                if wait_s is None or wait_s > 0:
-                    # Sleep until an operation is queued or answered, or until the frame is due.
-                    self._wake = loop.create_future()
-                    timer = None if wait_s is None else loop.call_later(wait_s, self._on_wake)
-                    await self._wake
-                    if timer is not None:
-                        timer.cancel()
-                elif operations := connection.take(now):
+            while connection.outbox:
+                if not stream.is_writable:
+                    stream.call_on_change(self._on_wake)
+                    return
+                wait_s = connection.wait_s(now := self._loop.time())
+                if wait_s is None:
+                    return  # The next response makes room.
+                if wait_s > 0:
+                    self._write_timer = self._loop.call_later(wait_s, self._on_wake)
+                    return
+                if operations := connection.take(now):
                     frame = codec.encode_frame(
                         operations,
-                        epoch=router.epoch,
+                        epoch=self._engine.router.epoch,
                         now=now,
                         slept_s=slept_s(),
                         connection=connection,
                     )
-                    metrics.frames_sent += 1
+                    self._engine.metrics.frames_sent += 1
                     progress.record(frame)
-                    await stream.write(frame)
-                    del frame, operations  # free them while waiting for the next frame
-        except StreamEnded:
-            return  # The reader reports the reason.
+                    stream.write_nowait(frame)
         except Exception:
             log.exception("writer_failed", extra={"node": connection.node})
-        finally:
-            if timer is not None:
-                timer.cancel()
             stream.cancel()
 
     def _hello(self, *, epoch: int, is_bulk: bool = False) -> bytes:
@@ -270,8 +271,10 @@ class NodeStream:
         )
 
     def _on_wake(self) -> None:
-        if not self._wake.done():
-            self._wake.set_result(None)
+        # Write on the loop's next pass, so that operations which start together share a frame.
+        if not self._is_write_due and self._stream is not None:
+            self._is_write_due = True
+            self._loop.call_soon(self._write, context=self._write_context)
 
     def _on_frame(self, data: bytes, *, is_bulk: bool = False) -> None:
         """Decode a frame from the node, and pass its contents to the engine."""
