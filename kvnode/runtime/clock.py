@@ -24,7 +24,8 @@ class _Wall:
 
 def now_us() -> Instant:
     """Return the monotonic time in microseconds."""
-    return Instant(time.monotonic_ns() // 1_000)
+    # Calling Instant() would cost as much as reading the clock.
+    return time.monotonic_ns() // 1_000  # type: ignore[return-value]
 
 
 def wall_ms() -> int:

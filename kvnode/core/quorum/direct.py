@@ -17,7 +17,6 @@ kvclient._routing.direct_reads is the client's side. See Dynamo (SOSP 2007), sec
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import ClientDigest, ClientGet, DigestResult, GetResult, SessionId
@@ -118,8 +117,10 @@ class DirectReader:
         for number, key, keyspace, epoch in asks:
             digest = NO_DIGEST
             if self._is_authoritative(key, keyspace, epoch):
-                with suppress(UnreadableRecord):
+                try:
                     digest = replica.digest(key) or _NOTHING_HELD
+                except UnreadableRecord:
+                    digest = NO_DIGEST
             result = _new(DigestResult, (number, digest))
             answer(session, result, durable=replica.is_dirty(key))
 

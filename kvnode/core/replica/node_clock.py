@@ -285,11 +285,12 @@ class NodeClock:
         The same batch must write the changed records, so that clock and records agree after a
         crash.
         """
+        if not self._changed:
+            return
+        add, family = batch.changes.append, Family.FLOORS
         for place in self._changed:
-            if place in self._floor or (place[1] == _TERM and place[0] in self._terms):
-                batch.put(Family.FLOORS, _KEY.pack(*place), self._encode(place))
-            else:
-                batch.delete(Family.FLOORS, _KEY.pack(*place))
+            is_kept = place in self._floor or (place[1] == _TERM and place[0] in self._terms)
+            add((family, _KEY.pack(*place), self._encode(place) if is_kept else None))
         self._changed = {}
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> None:

@@ -27,6 +27,8 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
+
 
 class PrefetchKeys(NamedTuple):
     """The keys to fetch from the store for a batch of events, without duplicates. The records for
@@ -84,7 +86,7 @@ class PrefetchPlanner:
                 keys |= dict.fromkeys(needs.records)
                 hints |= dict.fromkeys(needs.hints)
                 tombstones |= dict.fromkeys(needs.tombstones)
-        return PrefetchKeys([*keys], [*hints], [*tombstones])
+        return _new(PrefetchKeys, ([*keys], [*hints], [*tombstones]))
 
     def _plan_next_rounds(self, event: PeerReplies, keys: dict[StorageKey, None]) -> None:
         for reply in event.writes:

@@ -51,8 +51,9 @@ class HybridClock:
 
     def read(self, now_ms: int) -> Timestamp:
         """Return the current timestamp for a message to a peer, without advancing the clock."""
-        self.last = self._known(now_ms)
-        return Timestamp(max(self.last, now_ms << LOGICAL_BITS))
+        last = self.last = self._known(now_ms)
+        physical = now_ms << LOGICAL_BITS
+        return last if last > physical else physical  # type: ignore[return-value]
 
     def observe(self, stamp: Timestamp, now_ms: int) -> None:
         """Advance the clock to a received timestamp, unless the timestamp is more than the allowed

@@ -96,9 +96,9 @@ class PendingOperations:
         if frame.trace:
             self._tracing.on_client_frame(self._session, frame)
         now = now_us()
-        if frame.HasField("gets"):
+        if "gets" in frame:
             self._since.update(dict.fromkeys(frame.gets.id[:], (self._gets, now)))
-        if frame.HasField("puts"):
+        if "puts" in frame:
             puts = frame.puts
             self._since.update(dict.fromkeys(puts.id[:], (self._puts, now)))
             if puts.flags:  # without flags, the usual case, all are plain puts

@@ -313,9 +313,9 @@ class ClientService:
             stream.needs_topology = True
         delay_ms = stream.delay_ms(request.sent_ms, self._clock.now_us() // 1_000)
         keyspaces, count = request.keyspaces[:], 0
-        if request.HasField("digests") and request.digests.id:
+        if "digests" in request and request.digests.id:
             count += self._take_digests(stream, request, keyspaces, len(data))
-        if request.HasField("gets") or request.HasField("puts"):
+        if "gets" in request or "puts" in request:
             count += self._take_operations(stream, request, keyspaces, len(data), delay_ms)
         if not count and not request.bulk:
             # Send an empty response, so that the client still learns the topology and this node's
@@ -335,7 +335,7 @@ class ClientService:
             self.validator, request.digests, keyspaces, epoch=request.epoch
         )
         # A frame's size counts only once, with its gets and puts if it has any.
-        has_more = request.HasField("gets") or request.HasField("puts")
+        has_more = "gets" in request or "puts" in request
         stream.expect(len(reads) + len(results), 0 if has_more else size)
         if results:
             stream.push([*results])
@@ -358,12 +358,12 @@ class ClientService:
         gets: list[ClientGet] = []
         puts: list[ClientWrite] = []
         failures: list[Failure] = []
-        if request.HasField("gets"):
+        if "gets" in request:
             gets, failures = decode_gets(
                 self.validator, request.gets, keyspaces, epoch=request.epoch, region=request.region
             )
             self.busy_keys.note(gets)
-        if request.HasField("puts"):
+        if "puts" in request:
             puts, more = decode_puts(self.validator, request.puts, keyspaces, region=request.region)
             failures += more
             self.busy_keys.note(puts)

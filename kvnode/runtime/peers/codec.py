@@ -155,11 +155,11 @@ class PeerCodec:
         requests, now = PeerRequests(sender, epoch=frame.epoch), self._now_us()
         failures: list[Failure] = []
         try:
-            if frame.HasField("writes"):
+            if "writes" in frame:
                 requests.writes = _decode_writes(frame.writes, now)
-            if frame.HasField("reads"):
+            if "reads" in frame:
                 requests.reads = _decode_reads(frame.reads, now)
-            if frame.HasField("forwards"):
+            if "forwards" in frame:
                 forwards = frame.forwards
                 requests.forwards, failures = decode_puts(
                     self._validator,
@@ -180,11 +180,11 @@ class PeerCodec:
         """
         replies = PeerReplies(sender)
         try:
-            if frame.HasField("write_replies"):
+            if "write_replies" in frame:
                 replies.writes = _decode_write_replies(frame.write_replies)
-            if frame.HasField("read_replies"):
+            if "read_replies" in frame:
                 replies.reads = _decode_read_replies(frame.read_replies)
-            if frame.HasField("forward_results"):
+            if "forward_results" in frame:
                 replies.forwards = _decode_results(frame.forward_results)
         except InvalidOperation as exc:
             raise BadFrame(f"malformed reply to a read or write: {exc}") from exc
@@ -202,7 +202,7 @@ class PeerCodec:
         Raises:
             BadFrame: The requests are malformed.
         """
-        if not (frame.HasField("exchange_asks") or frame.HasField("settle_asks")):
+        if not ("exchange_asks" in frame or "settle_asks" in frame):
             return None
         try:
             settling = decode_settle_requests(frame.settle_asks)
@@ -221,7 +221,7 @@ class PeerCodec:
         Raises:
             BadFrame: The responses are malformed.
         """
-        if not (frame.HasField("exchange_tells") or frame.HasField("settle_tells")):
+        if not ("exchange_tells" in frame or "settle_tells" in frame):
             return None
         try:
             settling = decode_settle_responses(frame.settle_tells)

@@ -389,9 +389,9 @@ class NodeIdentity:
         bootstrap.
         """
         topology, hlc = self._replica.topology, self._node.clock.read(self._wall_ms())
-        frame = peer_pb2.PeerFrame(
-            format=FORMAT, cluster=topology.cluster_id, epoch=topology.epoch, hlc=hlc
-        )
+        frame = peer_pb2.PeerFrame()  # Assigning fields is faster than passing them.
+        frame.format, frame.cluster = FORMAT, topology.cluster_id
+        frame.epoch, frame.hlc = topology.epoch, hlc
         if with_topology and not topology.is_planned:
             frame.topology.CopyFrom(encode_topology(topology))
         return frame
@@ -519,7 +519,7 @@ class NodeIdentity:
             BadFrame: The topology is invalid for this cluster.
         """
         self.observe(frame.hlc)
-        if frame.HasField("topology") and frame.topology.epoch > self._replica.topology.epoch:
+        if "topology" in frame and frame.topology.epoch > self._replica.topology.epoch:
             try:
                 self.install(frame.topology)
             except (ValueError, AssertionError) as exc:
@@ -527,7 +527,7 @@ class NodeIdentity:
             except (StorageStalled, StorageFull) as exc:
                 # No retry is needed: peers resend the topology when they see our older epoch.
                 log.info("topology_waits epoch=%d why=%s", frame.topology.epoch, exc)
-        if self._membership is not None and frame.HasField("hello"):
+        if self._membership is not None and "hello" in frame:
             self._membership.on_hello(frame.hello.node, frame.epoch)
 
     def is_older(self, frame: peer_pb2.PeerFrame) -> bool:

@@ -434,15 +434,15 @@ class InboundLinks:
         accepted.received_us = self.clock.now_us()
         self.identity.take(frame)
         accepted.needs_topology |= self.identity.is_older(frame)
-        if frame.HasField("heartbeat"):
+        if "heartbeat" in frame:
             accepted.echo = frame.heartbeat.seq
             accepted.answer_heartbeat()
-        if frame.HasField("writes") or frame.HasField("reads") or frame.HasField("forwards"):
+        if "writes" in frame or "reads" in frame or "forwards" in frame:
             self._take_requests(accepted, frame)
         if (
-            frame.HasField("exchange_asks")
-            or frame.HasField("settle_asks")
-            or frame.HasField("standing")
+            "exchange_asks" in frame
+            or "settle_asks" in frame
+            or "standing" in frame
             or frame.ballots
         ):
             self._take_background_requests(accepted, frame)

@@ -379,7 +379,7 @@ class Peer:
         frame = parse_frame(data)
         self.epoch = frame.epoch
         self.identity.take(frame)
-        if frame.HasField("heartbeat"):
+        if "heartbeat" in frame:
             self.on_heartbeat(frame.heartbeat.wall_ms, frame.heartbeat.echo)
             if frame.heartbeat.draining:
                 self._report(self._detector.on_leaving(self.number, self._clock.now_us()))
