@@ -75,7 +75,7 @@ def encode_key(
     `generation` is the epoch in which the keyspace was created. It does not affect the token.
     """
     part = partition_part
-    if b"\x00" in part:
+    if 0 in part:  # Searching for a number is several times as fast as searching for bytes.
         part = part.replace(b"\x00", b"\x00\xff")
     head = token_bytes(keyspace, partition_part) + _stored_bytes(keyspace, generation)
     return StorageKey(head + part + _END + sort_part)

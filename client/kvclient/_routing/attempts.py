@@ -168,7 +168,6 @@ class Attempts:
         if operation.direct is not None:
             self.direct.end(operation)
         elif not (operation.attempts or operation.is_put):
-            connection.wake()  # A value takes longer than a digest, so its frame leaves first.
             self.direct.begin(operation, connection, now)
         elif type(operation) is ConditionalOperation:
             operation.begin_attempt()
