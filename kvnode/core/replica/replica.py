@@ -365,10 +365,10 @@ class Replica(RecordStore):
             self._partition(request.key), open_watermark(request.watermark)
         )
         is_proven = self.proofs.is_proven(self._partition(request.key))
-        status = Status.DONE if is_proven else Status.UNPROVEN
+        status = _DONE if is_proven else Status.UNPROVEN
         if data and request.metadata_only:
             data = metadata_of(data)
-        return ReplicaReadReply(request.id, status, Encoded(data or b""), passed)
+        return _new(ReplicaReadReply, (request.id, status, data or b"", passed, b""))
 
     def _merge(self, request: ReplicaWrite) -> ReplicaWriteReply:
         key = request.key

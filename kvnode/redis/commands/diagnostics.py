@@ -87,7 +87,7 @@ def slowlog_get(session: Session, arguments: list[bytes]) -> Reply:
     count = integer_or_none(arguments[2]) if arguments[2:] else 10
     if count is None or count < -1:
         raise CommandError("count should be greater than or equal to -1")
-    return list(session.host.slow_log.entries)[: None if count == -1 else count]
+    return list(session.host.slow_log.replies())[: None if count == -1 else count]
 
 
 @command("SLOWLOG LEN", 2, check=_require_admin, differences=_OWN_LOG)

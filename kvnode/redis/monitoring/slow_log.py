@@ -6,7 +6,7 @@ Invariant: an entry has a command's name and its first key, and never a value or
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import count
 
 from kvnode.runtime.clock import wall_ms
@@ -18,17 +18,24 @@ _KEY_BYTES = 128
 
 
 class SlowLog:
-    """The entries in the form of SLOWLOG GET, newest first."""
+    """The latest entries. They are formatted late, because under load every command is slow."""
 
     def __init__(self) -> None:
-        self.entries: deque[list[object]] = deque(maxlen=ENTRIES_MAX)
+        self.entries: deque[tuple[int, int, int, str, bytes | None, int, tuple[str, str]]]
+        self.entries = deque(maxlen=ENTRIES_MAX)
         self._ids = count()
 
     def add(
         self, name: str, keys: Sequence[bytes], length: int, took_us: int, client: tuple[str, str]
     ) -> None:
         """Log a command of `length` words. `client` is its connection's address and name."""
-        words = name.encode().split() + [key[:_KEY_BYTES] for key in keys[:1]]
-        if length > len(words):
-            words.append(b"... (%d more arguments)" % (length - len(words)))
-        self.entries.appendleft([next(self._ids), wall_ms() // 1_000, took_us, words, *client])
+        key = keys[0][:_KEY_BYTES] if keys else None
+        self.entries.appendleft((next(self._ids), wall_ms(), took_us, name, key, length, client))
+
+    def replies(self) -> Iterator[list[object]]:
+        """Yield the entries in the form of SLOWLOG GET, newest first."""
+        for number, at_ms, took_us, name, key, length, client in self.entries:
+            words = name.encode().split() + ([] if key is None else [key])
+            if length > len(words):
+                words.append(b"... (%d more arguments)" % (length - len(words)))
+            yield [number, at_ms // 1_000, took_us, words, *client]
