@@ -84,6 +84,16 @@ def test_commands_that_wait_too_long_fail_without_any_effect(monkeypatch):
     on_a_node(test)
 
 
+async def test_each_waiting_command_has_its_own_timeout(site, monkeypatch):
+    timeouts_ms = iter([600_000, 30, 1])
+    monkeypatch.setattr(latching, "longest_wait_ms", lambda _: next(timeouts_ms))
+    held = hold(site, "DEL k")
+    patient, *hasty = [await start(site, "GET k") for _ in range(3)]
+    assert [reply.code for (reply,) in await asyncio.gather(*hasty)] == ["TRYAGAIN"] * 2
+    site.node.latches.release(held)
+    assert await patient == [None]
+
+
 @pytest.mark.slow
 def test_scripts_that_compete_for_undeclared_keys_start_again_and_lose_no_update(monkeypatch):
     monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
