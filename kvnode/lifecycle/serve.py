@@ -52,6 +52,13 @@ _SWITCH_INTERVAL_S = 0.0003
 Measured: 307 us per flush through that thread, against 217 us for the bare call.
 """
 
+_GC_THRESHOLDS = 5_000, 2, 5
+"""Python's thresholds for collecting garbage cycles.
+
+With the default of 700 objects, the operations in flight alone start collections, which free
+nothing. The other two numbers are lowered, so that old cycles are collected about as soon as usual.
+"""
+
 _GRPC_EXPERIMENTS = "-event_engine_client,-event_engine_listener"
 """Selects gRPC's older poller, which wakes fewer threads.
 
@@ -156,6 +163,7 @@ def _serve(
         server.disk = faults.disk(server.disk)
     gc.collect()
     gc.freeze()  # modules and settings are never freed, so the collector can skip them
+    gc.set_threshold(*_GC_THRESHOLDS)
     gc.enable()  # kvnode.cli.cluster.serve disabled it during startup
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_run_until_stopped(server, folder, text))
