@@ -47,7 +47,7 @@ class ForwardOp:
                 return self.uncertain(
                     "an earlier replica that stopped responding may have applied it"
                 )
-        return reply._make((self.request.id, *reply[1:]))
+        return tuple.__new__(type(reply), (self.request.id, *reply[1:]))  # Faster than `_replace`.
 
     def on_unreachable(self, node: NodeNumber, why: str) -> Failure | None:
         """Handle a lost link. Return the client's result, or None to wait for other nodes."""

@@ -46,8 +46,9 @@ def write_shared(
     is_free = session.latches.is_alone and session.may_block and session.host.begin_trace is None
     if not is_free or len(changes) >= MEMBERS_PER_STEP:
         return (yield from write(changes))
-    groups, name = session.host.member_groups, (id(session.caller), session.keyspace, kind)
-    group: _Group | None = groups.get(name)
+    groups: dict[Hashable, _Group] = session.host.member_groups
+    name = id(session.caller), session.keyspace, kind
+    group = groups.get(name)
     if (
         group is not None
         and (start := len(group.changes)) + len(changes) <= MEMBERS_PER_STEP

@@ -37,7 +37,7 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from operator import attrgetter
 from typing import NamedTuple
@@ -58,7 +58,7 @@ _HEAD = struct.Struct("<BB")
 _PUT = struct.Struct("<Q16sQQI")
 _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
-_total_of = attrgetter("total")
+_total_of: Callable[[WriterTotal], int] = attrgetter("total")
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 _DIGITS_MAX = 40
 _DECODED_MAX = 16
