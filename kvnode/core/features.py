@@ -71,6 +71,8 @@ class FeatureLevel(IntEnum):
     """Knows and enforces the keyspace settings `max_bytes` and `evict`."""
     REGIONS = V0_4
     """Knows regions, and the keyspace settings `consistency` and `home`."""
+    SHARED_POPS = V0_4
+    """Serves several pops of a list in one call (kvnode.redis.typed.lists.takers)."""
     REMNANTS = V0_4
     """Accepts and reads proposals for former counters and typed keys
     (kvnode.core.conditional.remnants).

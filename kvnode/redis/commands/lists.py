@@ -20,21 +20,20 @@ from kvnode.redis.execution.table import (
     command,
     counted_keys,
 )
-from kvnode.redis.procedures.steps import Steps, sleep
+from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import INT64_MAX, integer, integer_or_none, syntax_error
 from kvnode.redis.protocol.replies import NULL_ARRAY, OK, CommandError, Reply
-from kvnode.redis.state.list_entries import CLAIM_BYTES, COMMAND_ID_BYTES
-from kvnode.redis.state.session import Session, node_session
+from kvnode.redis.state.list_entries import CLAIM_BYTES
+from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import block, has_left, timeout_of
 from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.lists import claims, procedures
+from kvnode.redis.typed.lists import procedures, takers
 from kvnode.redis.typed.summaries import SKIP_COST
 from kvproto.typed_keys import KeyType
 
 POP_ITEMS_MAX = 10_000
 """The most items that one pop takes, whatever its count."""
-_RELEASE_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
 _LEFT, _RIGHT = b"", b"1"
 _ENDS = {b"LEFT": _LEFT, b"RIGHT": _RIGHT}
 _KEYS_AND_TIMEOUT = Keys(1, -2, 1)
@@ -285,17 +284,14 @@ def _pop_first(
     session: Session, keys: list[bytes], end: bytes, count: int
 ) -> Steps[tuple[bytes, list[bytes]] | None]:
     """Pop from the first list that has an item. Return its key and the items."""
-    wanted = b"%d" % min(count, POP_ITEMS_MAX)
     for key in dict.fromkeys(keys):
         if session.waiter is not None and session.waiter.is_blocked and has_left(session):
             break
-        items, held = yield from _take(session, key, procedures.list_pop, end, wanted)
+        TypedKey(session, key, KeyType.LIST)  # This checks the key's name.
+        items, held = yield from takers.pop(session, key, end, min(count, POP_ITEMS_MAX))
         if items:
-            keyspace_session = _as_home_caller(session)
-            session.after_reply(
-                _persist(keyspace_session, key, claims.list_release, held),
-                if_lost=_persist(keyspace_session, key, procedures.list_give_back, held),
-            )
+            claims = session.host, session.keyspace, key, held
+            session.after_reply(takers.release(*claims), if_lost=takers.give_back(*claims))
             return key, items
     return None
 
@@ -352,14 +348,14 @@ def _await_move(session: Session, arguments: list[bytes], end: bytes, to: bytes)
 def _move(
     session: Session, source: bytes, destination: bytes, end: bytes, to: bytes
 ) -> Steps[bytes | None]:
-    TypedKey(session, destination, KeyType.LIST)  # This checks the key's name.
-    items, held = yield from _take(session, source, procedures.list_move, end, destination, to)
+    for key in (destination, source):
+        TypedKey(session, key, KeyType.LIST)  # This checks the key's name.
+    items, held = yield from takers.move(session, source, end, destination, to)
     if not items:
         return None
     # The destination has the item whether or not the reply arrives.
-    session.host.spawn(_persist(_as_home_caller(session), source, claims.list_release, held))
-    item: bytes = items[0]
-    return item
+    session.host.spawn(takers.release(session.host, session.keyspace, source, held))
+    return items[0]
 
 
 # ---- calling the home ------------------------------------------------------------------------
@@ -368,39 +364,6 @@ def _move(
 def _call(session: Session, key: bytes, procedure: Procedure, *arguments: bytes) -> Steps[Any]:
     TypedKey(session, key, KeyType.LIST)  # This checks the key's name.
     return call_home(session, key, procedure, list(arguments))
-
-
-def _take(session: Session, key: bytes, procedure: Procedure, *arguments: bytes) -> Steps[Any]:
-    """Run a pop or a move. If its outcome is unknown, a second attempt looks for its claim."""
-    command_id = session.host.random.randbytes(COMMAND_ID_BYTES)
-    try:
-        return (yield from _call(session, key, procedure, command_id, *arguments))
-    except CommandError as first:
-        if first.code != "UNCERTAIN":
-            raise
-        try:
-            return (yield from _call(session, key, procedure, command_id, *arguments))
-        except CommandError:
-            raise first from None
-
-
-def _as_home_caller(session: Session) -> Session:
-    """Return a session for later work, which a SELECT on the connection does not affect."""
-    return node_session(session.host, session.keyspace)
-
-
-def _persist(session: Session, key: bytes, procedure: Procedure, held: list[bytes]) -> Steps[None]:
-    """End claims, with a few retries. A claim that stays will be in doubt."""
-    for pause_s in _RELEASE_PAUSES_S:
-        try:
-            yield from call_home(session, key, procedure, held)
-        except CommandError:
-            if session.host.why_closed():
-                raise
-            yield from sleep(pause_s)
-        else:
-            return
-    yield from call_home(session, key, procedure, held)
 
 
 # ---- arguments -------------------------------------------------------------------------------

@@ -106,6 +106,8 @@ class Host:
     """The processes in which scripts run."""
     lists: ListMemories = field(default_factory=ListMemories)
     """What this node remembers about the lists whose home it is."""
+    gathered: dict[Hashable, list[Any]] = field(default_factory=dict)
+    """The pops and releases that will share calls (kvnode.redis.typed.lists.takers)."""
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
     member_groups: dict[Hashable, Any] = field(default_factory=dict)

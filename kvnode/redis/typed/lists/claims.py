@@ -49,6 +49,16 @@ class Taken(NamedTuple):
     claim: Claim
 
 
+class Popped(NamedTuple):
+    """The result of `pop`."""
+
+    taken: list[Taken]
+    is_empty: bool = False
+    """Whether the list had no further item."""
+    is_uncertain: bool = False
+    """Whether further claims may have been made."""
+
+
 def replacing(
     session: Session,
     key: bytes,
@@ -73,9 +83,9 @@ def replacing(
 
 
 def pop(
-    home: HomeList, command: bytes, is_right: bool, count: int, destination: Destination | None
-) -> Steps[list[Taken]]:
-    """Claim up to `count` items from one end.
+    home: HomeList, commands: list[bytes], is_right: bool, destination: Destination | None = None
+) -> Steps[Popped]:
+    """Claim at most one item from one end for each command id. An id may occur repeatedly.
 
     Raises:
         CommandError: No claim is confirmed, and a request failed.
@@ -83,12 +93,15 @@ def pop(
     taken: list[Taken] = []
     began_ms = home.host.wall_ms()
     try:
-        while len(taken) < count and sum([len(each.claim.item) for each in taken]) < POP_BYTES_MAX:
-            if not (items := (yield from _reserve(home, is_right, count - len(taken)))):
-                break
+        while commands and sum([len(each.claim.item) for each in taken]) < POP_BYTES_MAX:
+            if not (items := (yield from _reserve(home, is_right, len(commands)))):
+                return Popped(taken, is_empty=True)
+            pairs = zip(items, commands, strict=False)
             results = yield from together(
-                [_claim(home, Member(*item), command, destination) for item in items]
+                [_claim(home, Member(*item), command, destination) for item, command in pairs]
             )
+            losers = [commands[at] for at, each in enumerate(results) if each is None]
+            commands = losers + commands[len(items) :]
             taken += [each for each in results if isinstance(each, Taken)]
             if errors := [each for each in results if isinstance(each, CommandError)]:
                 raise max(errors, key=lambda error: error.code == "UNCERTAIN")
@@ -96,10 +109,11 @@ def pop(
             # taking the same items, and always be first.
             if home.host.wall_ms() >= began_ms + 2 * home.host.limits.timeout_ms:
                 raise CommandError("other commands kept taking the items first", "TRYAGAIN")
-    except CommandError:
+    except CommandError as error:
         if not taken:
             raise
-    return taken
+        return Popped(taken, is_uncertain=error.code == "UNCERTAIN")
+    return Popped(taken)
 
 
 def earlier_claims(home: HomeList, command: bytes, is_right: bool) -> Steps[list[Taken]]:

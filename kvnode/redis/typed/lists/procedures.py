@@ -258,10 +258,23 @@ def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim items at one end. Return them, and the arguments that release their claims."""
     command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
     taken = yield from claims.earlier_claims(home, command, is_right)
-    taken = taken or (yield from claims.pop(home, command, is_right, count, None))
+    taken = taken or (yield from claims.pop(home, [command] * count, is_right)).taken
     if taken:
         yield from home.after_removal()
     return [[each.claim.item for each in taken], claims.release_arguments(taken)]
+
+
+@_on_list(writes=True)
+def list_pop_each(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
+    """Make the first attempts of several single pops. The arguments are the end and their ids.
+
+    The reply has the ids that were served, the two lists of `list_pop`, and the flags of `Popped`.
+    """
+    taken, is_empty, is_uncertain = yield from claims.pop(home, arguments[1:], bool(arguments[0]))
+    if taken:
+        yield from home.after_removal()
+    commands, items = [each.claim.command for each in taken], [each.claim.item for each in taken]
+    return [commands, items, claims.release_arguments(taken), int(is_empty), int(is_uncertain)]
 
 
 @_on_list(writes=True, repeatable=True, needs_count=False)
@@ -279,7 +292,7 @@ def list_move(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     taken = yield from claims.earlier_claims(home, command, bool(is_right))
     if not taken and home.memory.length:
         destination = yield from claims.destination_in(home, key, bool(is_to_right))
-        taken = yield from claims.pop(home, command, bool(is_right), 1, destination)
+        taken = (yield from claims.pop(home, [command], bool(is_right), destination)).taken
     if not taken:
         return [[], []]
     del taken[1:]  # The other claims are from attempts that overlapped, and become due later.

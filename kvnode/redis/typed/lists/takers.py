@@ -1,0 +1,170 @@
+"""The part of a pop or a move that runs on the client's node: taking items and ending their claims.
+
+The single pops of one list that begin in one pass of the event loop share a call of its home, and
+so do their releases. Each pop keeps its own command id and its own claim.
+
+Invariants:
+- A shared call begins after all its pops, so an empty list is a valid result for each of them.
+- A pop that a shared call has not served goes on alone, under the same command id.
+- A command that may have left a claim ends with a reply of the home, or with UNCERTAIN.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
+
+from kvnode.core.features import FeatureLevel
+from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, sleep
+from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.state.list_entries import COMMAND_ID_BYTES
+from kvnode.redis.state.session import Host, Session, node_session
+from kvnode.redis.typed.homes import Procedure, call_home
+from kvnode.redis.typed.lists import claims, procedures
+
+T = TypeVar("T")
+Items = tuple[list[bytes], list[bytes]]
+"""The items that a command has taken, and the arguments that end their claims."""
+
+_RELEASE_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
+
+
+class _Pop(NamedTuple):
+    command: bytes
+    end: bytes
+    result: asyncio.Future[Items | CommandError | None]
+    """None means that the shared call has had no effect for this pop."""
+
+
+def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
+    """Claim up to `count` items at one end of a list.
+
+    Raises:
+        CommandError: The pop failed.
+    """
+    host, caller, result = session.host, session.caller, None
+    command = host.random.randbytes(COMMAND_ID_BYTES)
+    # A shared call runs at the keyspace's level, in this node's region.
+    if count == 1 and not (caller.consistency or caller.region):
+        mine = _Pop(command, end, asyncio.get_running_loop().create_future())
+        _gather(host, session.keyspace, key, _pop_together, mine, end)
+        result = yield mine.result
+        if isinstance(result, tuple):
+            return result
+    arguments = [command, end, b"%d" % count]
+    return (yield from _take(session, key, procedures.list_pop, arguments, result))
+
+
+def move(session: Session, key: bytes, end: bytes, destination: bytes, to: bytes) -> Steps[Items]:
+    """Claim an item at one end of a list, and store it at one end of another."""
+    command = session.host.random.randbytes(COMMAND_ID_BYTES)
+    return _take(session, key, procedures.list_move, [command, end, destination, to], None)
+
+
+def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
+    """Remove the claims of items that have been delivered."""
+    if len(held) == 2:
+        _gather(host, keyspace, key, _release_together, held)
+    else:
+        yield from _release_together(node_session(host, keyspace), key, [held])
+
+
+def give_back(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
+    """Turn claims into items again."""
+    yield from _persist(node_session(host, keyspace), key, procedures.list_give_back, held)
+
+
+def _take(
+    session: Session, key: bytes, procedure: Procedure, arguments: list[bytes],
+    first: CommandError | None,
+) -> Steps[Any]:  # fmt: skip
+    """Run a pop or a move. If its outcome is unknown, a second attempt looks for its claim.
+
+    `first` is the error of the first attempt, if a shared call has made that.
+    """
+    if first is None:
+        try:
+            return (yield from call_home(session, key, procedure, arguments))
+        except CommandError as error:
+            first = error
+    if first.code != "UNCERTAIN":
+        raise first
+    try:
+        return (yield from call_home(session, key, procedure, arguments))
+    except CommandError:
+        raise first from None
+
+
+def _persist(session: Session, key: bytes, procedure: Procedure, held: list[bytes]) -> Steps[None]:
+    """End claims, with a few retries. A claim that stays will be in doubt."""
+    for pause_s in _RELEASE_PAUSES_S:
+        try:
+            yield from call_home(session, key, procedure, held)
+        except CommandError:
+            if session.host.why_closed():
+                raise
+            yield from sleep(pause_s)
+        else:
+            return
+    yield from call_home(session, key, procedure, held)
+
+
+# ---- shared calls ----------------------------------------------------------------------------
+
+
+def _gather(
+    host: Host, keyspace: str, key: bytes, run: Callable[[Session, bytes, list[T]], Steps[None]],
+    part: T, end: bytes = b"",
+) -> None:  # fmt: skip
+    """Have `run` handle a part in the loop's next pass, with all others for the same list end."""
+    name = keyspace, key, run, end
+    if (parts := host.gathered.get(name)) is not None:
+        parts.append(part)
+        return
+
+    def start() -> Steps[None]:
+        next_pass = asyncio.get_running_loop().create_future()
+        next_pass.set_result(None)
+        yield next_pass
+        session, parts = node_session(host, keyspace), host.gathered.pop(name)
+        for at in range(0, len(parts), REQUESTS_PER_STEP):
+            host.spawn(run(session, key, parts[at : at + REQUESTS_PER_STEP]))
+
+    host.gathered[name] = [part]
+    host.spawn(start())
+
+
+def _release_together(session: Session, key: bytes, parts: list[list[bytes]]) -> Steps[None]:
+    return _persist(session, key, claims.list_release, [each for held in parts for each in held])
+
+
+def _pop_together(session: Session, key: bytes, pops: list[_Pop]) -> Steps[None]:
+    node = session.host.node
+    served: dict[bytes, Items] = {}
+    others: Items | CommandError | None = None
+    older = node.peer_levels.lacking(FeatureLevel.SHARED_POPS, node.topology.members)
+    try:
+        if len(pops) > 1 and not older:
+            served, others = yield from _call_for(session, key, pops)
+    except CommandError as error:
+        others = error
+    except Exception as bug:  # noqa: BLE001 (passed on to each pop, which reports it)
+        for each in pops:
+            each.result.set_exception(bug)
+        return
+    for each in pops:
+        each.result.set_result(served.get(each.command, others))
+
+
+def _call_for(
+    session: Session, key: bytes, pops: list[_Pop]
+) -> Steps[tuple[dict[bytes, Items], Items | CommandError | None]]:
+    """Return the items of the pops that were served, by command id, and the others' result."""
+    arguments = [pops[0].end, *[each.command for each in pops]]
+    reply: Any = yield from call_home(session, key, procedures.list_pop_each, arguments)
+    commands, items, held, is_empty, is_uncertain = reply
+    served = {each: ([items[at]], held[2 * at : 2 * at + 2]) for at, each in enumerate(commands)}
+    if is_uncertain:
+        return served, CommandError("the claim of an item was not confirmed", "UNCERTAIN")
+    return served, ([], []) if is_empty else None
