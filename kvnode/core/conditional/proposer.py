@@ -328,8 +328,13 @@ class KeyProposer:
         """Merge the replies into the local record. Return DONE if the round can continue."""
         replica, now = self._replica, self._env.now
         try:
-            for record in round_.granted.values():
-                if record and record != replica.held(round_.key):
+            mine = replica.held(round_.key)
+            # The copies of a plain write differ in their votes, which matter only among siblings.
+            known = metadata_of(mine) if mine and mine[1] == 1 else mine
+            records = [one for one in round_.granted.values() if one]
+            is_agreed = known and all([one.startswith(known) for one in records])
+            for record in () if is_agreed else records:
+                if record != replica.held(round_.key):
                     repair = ReplicaWrite(0, round_.key, record, now, WriteKind.REPAIR, 0)
                     if (status := replica.on_write(repair, now).status) is not Status.DONE:
                         return status
