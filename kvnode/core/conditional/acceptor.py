@@ -55,7 +55,9 @@ class KeyAcceptor:
         if not replica.has_reserve:
             return ReplicaReadReply(request.id, Status.REFUSED_FULL, _NOTHING, False)
         replica.marks.raise_promise(partition, ballot, replica.turn)
-        return replica.on_read(request, now)._replace(marks=replica.marks.of(partition).encode())
+        _, status, record, covers, _ = replica.on_read(request, now)
+        marks = replica.marks.of(partition).encode()
+        return ReplicaReadReply(request.id, status, record, covers, marks)
 
     def is_unsynced(self, key: StorageKey) -> bool:
         """Return whether a crash could still undo the key's record or its partition's promise."""

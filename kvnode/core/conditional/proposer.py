@@ -192,7 +192,7 @@ class KeyProposer:
 
     def _start(self, round_: Round) -> None:
         replica = self._replica
-        self.queues.expire(round_, self._replica.topology)
+        self.queues.expire(round_, replica.topology)
         round_.drop_answered()
         round_.take_batch(BATCH_MAX)
         keyspace = replica.topology.stored(keyspace_of(round_.key))
@@ -291,11 +291,13 @@ class KeyProposer:
         if round_ is None or round_.phase is not Phase.PREPARE or node not in round_.pending:
             return
         del round_.pending[node]
-        if reply.marks and replica.has_reserve:
+        mine = replica.marks.of(round_.partition)
+        if reply.marks and reply.marks != mine.encode() and replica.has_reserve:
             marks = Marks.decode(reply.marks)
             replica.marks.raise_promise(round_.partition, marks.promise, replica.turn)
             replica.marks.raise_reaped(round_.partition, marks.reaped)
-        if replica.marks.of(round_.partition).promise != round_.ballot:
+            mine = replica.marks.of(round_.partition)
+        if mine.promise != round_.ballot:
             round_.refused[node] = Status.REFUSED_BALLOT
             self._retry(round_)
         elif reply.status is Status.ABSTAINED and len(round_.quorums[0].nodes) == 1:
@@ -382,9 +384,10 @@ class KeyProposer:
         except InvalidWrite as exc:
             self._refuse_batch(round_, str(exc), unsuitable(record, keyspace.resolve, site))
             return True
+        batch = round_.calls[: round_.size]
         applied = apply_batch(
             state,
-            [call.attempt for call in round_.calls[: round_.size]],
+            [one.as_retry() if one.is_proposed else one.attempt for one in batch],
             now_ms=site.now_ms,
             default_ttl_ms=1_000 * (keyspace.ttl_s or 0),
             has_feed=bool(keyspace.feed_s),
@@ -432,12 +435,12 @@ class KeyProposer:
         self.stats.accepts += 1
         for call, result in zip(round_.calls, round_.results, strict=False):
             if result.verdict is Verdict.WON and call.attempt.request.action is not Action.READ:
-                call.note_proposed()
+                call.is_proposed = True
         encoded = replica.store_proposal(round_.key, before, proposal)
         round_.context = proposal.context
         round_.losses = replica.node_clock.drops_of(round_.partition)
         self.queues.enter(round_, Phase.ACCEPT, _timeout_us(round_))
-        holders = [*dict.fromkeys(node for quorum in round_.quorums for node in quorum.nodes)]
+        holders = [*{node: None for quorum in round_.quorums for node in quorum.nodes}]
         round_.pending = dict.fromkeys(env.nearest(holders))
         if replica.topology.is_multi_region:
             self._include_callers(round_, holders)

@@ -15,9 +15,10 @@ from typing import NamedTuple
 from kvnode.core.keys import StorageKey
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced, identity_of
-from kvnode.core.versions.dvvset import Record, Version, assemble, with_event
+from kvnode.core.versions.dvvset import Record, Version, assemble, trim_context, with_event
 from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.paxos_note import (
+    NO_BALLOT,
     Ballot,
     PaxosNote,
     ballot_of,
@@ -25,6 +26,7 @@ from kvnode.core.versions.paxos_note import (
     is_proposal,
     latest_stamp,
     paxos_note_of,
+    without_paxos_note,
 )
 from kvnode.core.versions.receipts import latest_request
 from kvnode.core.versions.record import make_version
@@ -131,6 +133,8 @@ def plausible_stamps(record: Record, site: Site) -> list[int]:
 
 def without_closed(record: Record, closed: Ballot) -> Record:
     """Return a record without a proposal whose ballot is below `closed`."""
+    if closed == NO_BALLOT:
+        return record
     kept = {
         one.dot: one
         for one in record.versions
@@ -181,12 +185,7 @@ def propose(key: StorageKey, record: Record, state: Register, ballot: Ballot, si
         # A tombstone is purged a fixed time after its timestamp, and must outlive its receipts.
         stamp = max(stamp, state.horizon, latest_request(state.receipts), _EARLIEST)
     write_id = site.dot.actor.to_bytes(8) + site.dot.counter.to_bytes(8)
-    # Remember the plain writes that are replaced, so that a late duplicate cannot bring one back.
-    replaced = encode_replaced(
-        WriteIdentity(write_id, is_explicit=True),
-        [identity_of(one) for one in record.versions if not is_proposal(one.extension)],
-        [one.extension for one in record.versions],
-    )
+    note = encode_paxos_note(PaxosNote(ballot, state.horizon, state.receipts))
     version = make_version(
         key,
         dot=site.dot,
@@ -196,7 +195,18 @@ def propose(key: StorageKey, record: Record, state: Register, ballot: Ballot, si
         expires_ms=state.expires_ms,
         is_tombstone=state.value is None,
         is_explicit=True,
-        extension=encode_paxos_note(PaxosNote(ballot, state.horizon, state.receipts)) + replaced,
+        extension=note + _replaced_by(write_id, record.versions),
     )
     context = with_event(record.context, site.dot, holds_all=True)
-    return assemble(context, {site.dot: version}, ())
+    return Record(trim_context(context, (site.dot,)), (version,), ())
+
+
+def _replaced_by(write_id: bytes, versions: tuple[Version, ...]) -> bytes:
+    """List the plain writes that a proposal replaces, so that no late duplicate brings one back."""
+    if len(versions) == 1 and is_proposal(versions[0].extension):
+        return without_paxos_note(versions[0].extension)
+    return encode_replaced(
+        WriteIdentity(write_id, is_explicit=True),
+        [identity_of(one) for one in versions if not is_proposal(one.extension)],
+        [one.extension for one in versions],
+    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from operator import attrgetter
 
 from kvnode.core.conditional.apply import Attempt
 from kvnode.core.keys import Partition, StorageKey
@@ -15,6 +16,7 @@ from kvnode.core.versions.record import Encoded
 from kvproto.conditional import ConditionalResult
 
 _NOT_SET = Instant(0)
+_is_answered = attrgetter("is_answered")
 
 
 class Phase(Enum):
@@ -38,16 +40,13 @@ class Call:
     """Whether a proposal has included this operation as a success, so that it may take effect."""
     is_answered: bool = False
 
-    def note_proposed(self) -> None:
-        """Record that a proposal includes this operation as a success.
+    def as_retry(self) -> Attempt:
+        """Return the attempt for the rounds after a proposal has included it as a success.
 
         The operation then no longer counts as a first attempt. If it fails in a later round, the
         failure must be recorded, because the proposal may still be chosen.
         """
-        self.is_proposed = True
-        if self.attempt.request.is_first:
-            request = self.attempt.request._replace(is_first=False)
-            self.attempt = self.attempt._replace(request=request)
+        return self.attempt._replace(request=self.attempt.request._replace(is_first=False))
 
 
 @dataclass(slots=True)
@@ -112,7 +111,11 @@ class Round:
 
     def is_met_by(self, nodes: dict[NodeNumber, Encoded] | list[NodeNumber]) -> bool:
         """Return whether these replicas include every quorum that the current phase needs."""
-        return all(quorum.count(nodes) >= quorum.needed for quorum in self.needed)
+        has = nodes.__contains__
+        for replicas, size in self.needed:  # noqa: SIM110 (a generator takes twice as long)
+            if sum(map(has, replicas)) < size:
+                return False
+        return True
 
     def excuse_failed(self, now: Instant) -> None:
         """Excuse the replicas that cannot take part, or that have let a repeated round time out."""
@@ -125,8 +128,9 @@ class Round:
 
         They may have been reported as not applied, so no proposal may include them.
         """
-        self.size -= sum([call.is_answered for call in self.calls[: self.size]])
-        self.calls = [call for call in self.calls if not call.is_answered]
+        if any(map(_is_answered, self.calls)):
+            self.size -= sum(map(_is_answered, self.calls[: self.size]))
+            self.calls = [call for call in self.calls if not call.is_answered]
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Return whether the current phase is waiting for a replica's reply."""
