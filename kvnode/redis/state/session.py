@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from kvnode.core.latches.requester import Hold
 from kvnode.core.node import Node
@@ -35,6 +35,7 @@ from kvnode.redis.protocol.reply_memory import ReplyMemory
 from kvnode.redis.state.key_queues import KeyQueues
 from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.logins import NOBODY, Login
+from kvnode.redis.state.shared_calls import SharedCalls
 from kvnode.redis.state.waiters import Waiter, Waiters
 from kvnode.redis.state.watch import Watch
 from kvnode.runtime.access.gate import Gate
@@ -106,7 +107,7 @@ class Host:
     """The processes in which scripts run."""
     lists: ListMemories = field(default_factory=ListMemories)
     """What this node remembers about the lists whose home it is."""
-    gathered: dict[Hashable, list[Any]] = field(default_factory=dict)
+    shared_calls: SharedCalls = field(default_factory=SharedCalls)
     """The pops and releases that will share calls (kvnode.redis.typed.lists.takers)."""
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""

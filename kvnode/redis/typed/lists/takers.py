@@ -1,7 +1,7 @@
 """The part of a pop or a move that runs on the client's node: taking items and ending their claims.
 
-The single pops of one list that begin in one pass of the event loop share a call of its home, and
-so do their releases. Each pop keeps its own command id and its own claim.
+Concurrent single pops at one end of a list share a call of its home, and so do their releases. Each
+pop keeps its own command id and its own claim.
 
 Invariants:
 - A shared call begins after all its pops, so an empty list is a valid result for each of them.
@@ -12,27 +12,27 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from functools import partial
+from typing import Any, NamedTuple
 
 from kvnode.core.features import FeatureLevel
-from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, sleep
+from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import COMMAND_ID_BYTES
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.lists import claims, procedures
 
-T = TypeVar("T")
 Items = tuple[list[bytes], list[bytes]]
 """The items that a command has taken, and the arguments that end their claims."""
 
 _RELEASE_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
+_HOLD_S = 0.1
+"""The longest time for which pops wait for the shared call before theirs."""
 
 
 class _Pop(NamedTuple):
     command: bytes
-    end: bytes
     result: asyncio.Future[Items | CommandError | None]
     """None means that the shared call has had no effect for this pop."""
 
@@ -47,8 +47,10 @@ def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
     command = host.random.randbytes(COMMAND_ID_BYTES)
     # A shared call runs at the keyspace's level, in this node's region.
     if count == 1 and not (caller.consistency or caller.region):
-        mine = _Pop(command, end, asyncio.get_running_loop().create_future())
-        _gather(host, session.keyspace, key, _pop_together, mine, end)
+        mine = _Pop(command, asyncio.get_running_loop().create_future())
+        name = session.keyspace, key, end
+        if call := host.shared_calls.add(name, mine, partial(_pop_together, host, *name), _HOLD_S):
+            host.spawn(call)
         result = yield mine.result
         if isinstance(result, tuple):
             return result
@@ -64,10 +66,11 @@ def move(session: Session, key: bytes, end: bytes, destination: bytes, to: bytes
 
 def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
     """Remove the claims of items that have been delivered."""
-    if len(held) == 2:
-        _gather(host, keyspace, key, _release_together, held)
-    else:
-        yield from _release_together(node_session(host, keyspace), key, [held])
+    run = partial(_release_together, host, keyspace, key)
+    if len(held) > 2:  # The claims of a pop with a count can fill a call by themselves.
+        yield from run([held])
+    elif call := host.shared_calls.add((keyspace, key), held, run):
+        yield from call
 
 
 def give_back(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
@@ -113,40 +116,23 @@ def _persist(session: Session, key: bytes, procedure: Procedure, held: list[byte
 # ---- shared calls ----------------------------------------------------------------------------
 
 
-def _gather(
-    host: Host, keyspace: str, key: bytes, run: Callable[[Session, bytes, list[T]], Steps[None]],
-    part: T, end: bytes = b"",
-) -> None:  # fmt: skip
-    """Have `run` handle a part in the loop's next pass, with all others for the same list end."""
-    name = keyspace, key, run, end
-    if (parts := host.gathered.get(name)) is not None:
-        parts.append(part)
-        return
-
-    def start() -> Steps[None]:
-        next_pass = asyncio.get_running_loop().create_future()
-        next_pass.set_result(None)
-        yield next_pass
-        session, parts = node_session(host, keyspace), host.gathered.pop(name)
-        for at in range(0, len(parts), REQUESTS_PER_STEP):
-            host.spawn(run(session, key, parts[at : at + REQUESTS_PER_STEP]))
-
-    host.gathered[name] = [part]
-    host.spawn(start())
+def _release_together(
+    host: Host, keyspace: str, key: bytes, parts: list[list[bytes]]
+) -> Steps[None]:
+    held = [argument for part in parts for argument in part]
+    return _persist(node_session(host, keyspace), key, claims.list_release, held)
 
 
-def _release_together(session: Session, key: bytes, parts: list[list[bytes]]) -> Steps[None]:
-    return _persist(session, key, claims.list_release, [each for held in parts for each in held])
-
-
-def _pop_together(session: Session, key: bytes, pops: list[_Pop]) -> Steps[None]:
-    node = session.host.node
+def _pop_together(
+    host: Host, keyspace: str, key: bytes, end: bytes, pops: list[_Pop]
+) -> Steps[None]:
+    node = host.node
     served: dict[bytes, Items] = {}
     others: Items | CommandError | None = None
     older = node.peer_levels.lacking(FeatureLevel.SHARED_POPS, node.topology.members)
     try:
         if len(pops) > 1 and not older:
-            served, others = yield from _call_for(session, key, pops)
+            served, others = yield from _call_for(node_session(host, keyspace), key, end, pops)
     except CommandError as error:
         others = error
     except Exception as bug:  # noqa: BLE001 (passed on to each pop, which reports it)
@@ -158,10 +144,10 @@ def _pop_together(session: Session, key: bytes, pops: list[_Pop]) -> Steps[None]
 
 
 def _call_for(
-    session: Session, key: bytes, pops: list[_Pop]
+    session: Session, key: bytes, end: bytes, pops: list[_Pop]
 ) -> Steps[tuple[dict[bytes, Items], Items | CommandError | None]]:
     """Return the items of the pops that were served, by command id, and the others' result."""
-    arguments = [pops[0].end, *[each.command for each in pops]]
+    arguments = [end, *[each.command for each in pops]]
     reply: Any = yield from call_home(session, key, procedures.list_pop_each, arguments)
     commands, items, held, is_empty, is_uncertain = reply
     served = {each: ([items[at]], held[2 * at : 2 * at + 2]) for at, each in enumerate(commands)}
