@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.features import FeatureLevel
+from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.redis.commands import lists
@@ -14,7 +16,7 @@ from kvnode.redis.state.list_entries import CLAIM_BYTES, FIRST, Claim, Destinati
 from kvnode.redis.state.list_memory import ListMemories
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
-from kvnode.redis.typed.lists import claims, passes, procedures
+from kvnode.redis.typed.lists import claims, passes, procedures, takers
 from kvnode.redis.values.headers import member_scan, retire_if_empty
 from kvnode.runtime.clients.requests import ScanRequest
 from kvproto.typed_keys import MEMBER_MARK, KeyType
@@ -107,6 +109,91 @@ async def test_concurrent_pops_take_each_item_once_and_leave_no_claim(site):
     moved = await site.connect()("LRANGE", "moved", 0, -1)
     assert sorted(moved) == sorted(item for each in taken[2::3] for item in each)
     assert await stored_names(site, b"k") == []
+
+
+@pytest.fixture
+def home_calls(monkeypatch):
+    """Record the procedures that pops call."""
+    names, call_home = [], takers.call_home
+
+    def record(session, key, procedure, arguments):
+        names.append(procedure.__name__)
+        return call_home(session, key, procedure, arguments)
+
+    monkeypatch.setattr(takers, "call_home", record)
+    return names
+
+
+async def pop_at_once(site, count):
+    """Begin some LPOPs in one pass of the event loop, and return their replies."""
+    pops = [lists.lpop(session_of(site), [b"LPOP", b"k"]) for _ in range(count)]
+    return await asyncio.gather(*map(site.run_steps, pops), return_exceptions=True)
+
+
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_concurrent_pops_share_one_call_and_one_release(site, home_calls):
+    await site.connect()("RPUSH", "k", "a", "b", "c")
+    assert await pop_at_once(site, 5) == [b"a", b"b", b"c", None, None]
+    assert await stored_names(site, b"k") == []
+    assert home_calls == ["list_pop_each", "list_release"]
+
+
+@pytest.mark.slow
+async def test_pops_share_no_call_while_a_node_runs_an_older_release(site, home_calls):
+    await site.connect()("RPUSH", "k", "a", "b")
+    node = site.redis.host.node
+    node.peer_levels.record(node.number, FeatureLevel.V0_3)
+    assert sorted(await pop_at_once(site, 2)) == [b"a", b"b"]
+    assert home_calls[:2] == ["list_pop", "list_pop"]
+
+
+@pytest.mark.slow
+async def test_every_pop_of_a_shared_call_gets_its_error(site):
+    await site.connect()("SET", "k", "string")
+    assert [error.code for error in await pop_at_once(site, 2)] == ["WRONGTYPE"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outcome", [Outcome.NOT_APPLIED, Outcome.UNCERTAIN])
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_pop_whose_claim_fails_in_a_shared_call_goes_on_alone(site, monkeypatch, outcome):
+    await site.connect()("RPUSH", "k", "a", "b", "c", "d")
+    claiming, failing = claims.claiming, [b"b"]
+
+    def fail_once(home, item, claim):
+        if claim.item not in failing:
+            return (yield from claiming(home, item, claim))
+        failing.clear()
+        if outcome is Outcome.UNCERTAIN:
+            yield from claiming(home, item, claim)
+        return Failure(0, ErrorCode.UNAVAILABLE, outcome, "a replica is down", 0, ())
+
+    monkeypatch.setattr(claims, "claiming", fail_once)
+    assert await pop_at_once(site, 3) == [b"a", b"b", b"c"]
+    assert len(await stored_names(site, b"k")) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_a_silent_home_delays_only_its_own_pops_which_then_find_their_claims(
+    site, monkeypatch
+):
+    await site.connect()("RPUSH", "k", "a", "b", "c", "d", "e")
+    call_home, silence = takers.call_home, asyncio.get_running_loop().create_future()
+
+    def lose_reply(*arguments):
+        yield from call_home(*arguments)
+        monkeypatch.setattr(takers, "call_home", call_home)
+        yield silence
+        raise CommandError("the home did not respond", "UNCERTAIN")
+
+    monkeypatch.setattr(takers, "call_home", lose_reply)
+    first = asyncio.create_task(pop_at_once(site, 2))
+    await until(lambda: takers.call_home is call_home)
+    assert await pop_at_once(site, 2) == [b"c", b"d"]
+    site.redis.host.lists = ListMemories()
+    silence.set_result(None)
+    assert await first == [b"a", b"b"]
 
 
 @pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
