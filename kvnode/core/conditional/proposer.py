@@ -334,7 +334,7 @@ class KeyProposer:
             # The copies of a plain write differ in their votes, which matter only among siblings.
             known = metadata_of(mine) if mine and mine[1] == 1 else mine
             records = [one for one in round_.granted.values() if one]
-            is_agreed = known and all([one.startswith(known) for one in records])
+            is_agreed = known and all(one.startswith(known) for one in records)
             for record in () if is_agreed else records:
                 if record != replica.held(round_.key):
                     repair = ReplicaWrite(0, round_.key, record, now, WriteKind.REPAIR, 0)
