@@ -43,7 +43,8 @@ def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
     Raises:
         CommandError: The pop failed.
     """
-    host, caller, result = session.host, session.caller, None
+    host, caller = session.host, session.caller
+    result: Items | CommandError | None = None
     command = host.random.randbytes(COMMAND_ID_BYTES)
     # A shared call runs at the keyspace's level, in this node's region.
     if count == 1 and not (caller.consistency or caller.region):
