@@ -87,8 +87,8 @@ def _recording(pids: Sequence[int], data: Path) -> Iterator[None]:
             perf.send_signal(signal.SIGINT)
 
 
-def measure(name: str, count: int) -> tuple[list[Step], float, float]:
-    """Run an operation `count` times. Return all steps, and the median run's start and end.
+def measure(name: str, count: int, percentile: int) -> tuple[list[Step], float, float]:
+    """Run an operation `count` times. Return all steps, and the percentile's start and end.
 
     Raises:
         BenchError: A node did not start, or perf is missing or failed.
@@ -123,7 +123,7 @@ def measure(name: str, count: int) -> tuple[list[Step], float, float]:
         ).stdout
         last = starts[-1] + latencies[-1]
         steps = [step for step in parse(script, names) if starts[0] <= step.at_s <= last]
-    latency, began = sorted(zip(latencies, starts, strict=True))[count // 2]
+    latency, began = sorted(zip(latencies, starts, strict=True))[count * percentile // 100]
     return steps, began, began + latency
 
 
@@ -153,16 +153,17 @@ def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m bench.timeline", description=__doc__)
     parser.add_argument("operation", nargs="?", default="put", choices=OPERATIONS)
     parser.add_argument("--count", type=int, default=300, help="default: %(default)s")
+    parser.add_argument("--percentile", type=int, default=50, help="the run to print; default: 50")
     given = parser.parse_args(words)
-    if given.count < 1:
-        parser.error("--count must be at least 1")
+    if given.count < 1 or not 0 <= given.percentile < 100:
+        parser.error("--count must be at least 1, and --percentile 0 to 99")
     try:
-        steps, began, ended = measure(given.operation, given.count)
+        steps, began, ended = measure(given.operation, given.count, given.percentile)
     except (BenchError, kvclient.KVError, subprocess.CalledProcessError) as error:
         print(f"bench.timeline: {error}", file=sys.stderr)
         return 1
     print(timeline(steps, began, ended))
-    print(f"\nThe median {given.operation} took {1e6 * (ended - began):,.0f} us.\n")
+    print(f"\nThis {given.operation} took {1e6 * (ended - began):,.0f} us.\n")
     print(counts(steps, given.count))
     return 0
 
