@@ -53,10 +53,11 @@ def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
         if call := host.shared_calls.add(name, mine, partial(_pop_together, host, *name), _HOLD_S):
             host.spawn(call)
         result = yield mine.result
-        if isinstance(result, tuple):
-            return result
+    if isinstance(result, tuple):
+        return result
     arguments = [command, end, b"%d" % count]
-    return (yield from _take(session, key, procedures.list_pop, arguments, result))
+    alone: Items = yield from _take(session, key, procedures.list_pop, arguments, result)
+    return alone
 
 
 def move(session: Session, key: bytes, end: bytes, destination: bytes, to: bytes) -> Steps[Items]:
