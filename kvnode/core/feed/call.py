@@ -167,7 +167,8 @@ class FeedCall:
         self.request = self.request._replace(keyspace=keyspace)
         region = cursor.region if cursor and cursor.region else self.request.region
         self._scope = Scope(region) if region and topology.is_multi_region else None
-        self._region = region if reads_within(topology, keyspace, region) else ""
+        is_bound = cursor is not None and gaps.stays_bound(cursor, topology, keyspace)
+        self._region = region if is_bound or reads_within(topology, keyspace, region) else ""
         if self._local.coordinator.clock_is_off:
             self.result = self._unavailable(CLOCK_IS_OFF)
         elif cursor is not None and cursor.snapshot:

@@ -57,6 +57,16 @@ def missing_members(topology: Topology, responses: Responses, region: str) -> li
     return [member for member in members_in(topology, region) if member not in responses]
 
 
+def stays_bound(cursor: Cursor, topology: Topology, keyspace: Keyspace) -> bool:
+    """Return whether a cursor has a region, one of several, whose journals are still enough."""
+    if not (cursor.region and topology.is_multi_region):
+        return False
+    # A region that leaves gives up its replicas before its members depart.
+    regions = [topology.region_of[node] for node in topology.current_replicas(0, keyspace.n)]
+    has_all = regions.count(cursor.region) == keyspace.n
+    return has_all or reads_within(topology, keyspace, cursor.region)
+
+
 def bound_to(cursor: Cursor, topology: Topology, region: str) -> Cursor:
     """Return a cursor that reads only this region's journals, or all journals for ""."""
     others = topology.region_of.keys() - members_in(topology, region)
@@ -142,7 +152,7 @@ def why_discontinued(cursor: Cursor, topology: Topology, keyspace: Keyspace) -> 
     if not keyspace.feed_s or keyspace.feed_since != cursor.feed_since:
         return f"the feed of keyspace {keyspace.name} was turned off"
     lacks_journals = cursor.region and {*topology.region_of.values()} != {cursor.region}
-    if lacks_journals and not reads_within(topology, keyspace, cursor.region):
+    if lacks_journals and not stays_bound(cursor, topology, keyspace):
         return f"keyspace {keyspace.name} is no longer local in region {cursor.region}"
     return ""
 

@@ -48,10 +48,12 @@ def changed_partitions(before: Topology, now: Topology) -> list[Partition]:
     """Return, in order, the partitions whose owners or transfer state differ between two
     topologies.
 
-    If a keyspace's n, r or w has changed, all partitions are returned. This costs O(partitions).
+    If a keyspace's n, r or w has changed, or a region's state, all partitions are returned, because
+    their quorums differ. This costs O(partitions).
     """
     since = {keyspace.stored: keyspace.since for keyspace in before.keyspaces}
-    if any(since.get(each.stored, each.since) != each.since for each in now.keyspaces):
+    is_altered = any(since.get(each.stored, each.since) != each.since for each in now.keyspaces)
+    if is_altered or before.regions != now.regions:
         return [Partition(partition) for partition in range(now.partitions)]
     pairs = zip(before.owner_numbers, now.owner_numbers, strict=True)
     found = [partition for partition, (was, row) in enumerate(pairs) if was != row]

@@ -117,7 +117,8 @@ class Answers:
         context = self._stores.context(write.key, result.context)
         acked = [dot for dot in self._write_outcomes.dots.get(write_id, ()) if covers(context, dot)]
         write.acked_context = context
-        write.acked_dot = acked[0] if len(acked) == 1 else None
+        if write.outcome != OK:  # The caller never sees the response to a slower attempt.
+            write.acked_dot = acked[0] if len(acked) == 1 else None
 
     def on_get_result(self, node: NodeNumber, read: Read, result: GetResult) -> None:
         """Check a node's response to a read. The read began when the node received the request."""

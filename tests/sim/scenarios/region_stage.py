@@ -18,12 +18,14 @@ KEY = b"k"
 class RegionStage(Stage):
     """`eu` and `us` are the key's replicas, and `spare` are the other nodes of eu."""
 
-    def __init__(self, seed: int, *, spare: int = 0, sloppy: bool = False, **limits: int) -> None:
+    def __init__(
+        self, seed: int, *, spare: int = 0, sloppy: bool = False, feed_s: int = 0, **limits: int
+    ) -> None:
         how = {"consistency": Consistency.LOCAL, "resolve": Resolve.NEWEST, "sloppy": sloppy}
         world = Cluster(
             seed,
             nodes=6 + spare,
-            keyspace=Keyspace(name="default", n=6, r=4, w=4, **how),
+            keyspace=Keyspace(name="default", n=6, r=4, w=4, feed_s=feed_s, **how),
             limits=Limits(**limits),
             regions=(("eu", 3 + spare, 3), ("us", 3, 3)),
             distance_us=40_000,

@@ -2,15 +2,18 @@
 
 import pytest
 
+from kvclient._routing.hedging import SAMPLES_LEAST
 from kvnode.core.batch import Family
+from kvnode.core.ring.changes import RemoveRegion
 from kvnode.core.ring.membership import ReplaceNode
-from kvnode.core.ring.types import Consistency, Resolve
+from kvnode.core.ring.types import Consistency, RegionState, Resolve
 from tests.sim.checks.history import OK
 from tests.sim.checks.staged import NAME, SLOPPY, World
 from tests.sim.checks.story import Broken
 from tests.sim.run import run
 from tests.sim.scenarios.region_stage import KEY, RegionStage
-from tests.sim.scenarios.stage import SECOND_US
+from tests.sim.scenarios.stage import SECOND_US, is_write
+from tests.sim.workloads.feed_workloads import FeedWorkloads
 from tests.sim.workloads.generate import REGION_SEEDS, generate
 from tests.sim.workloads.latch_workload import LatchWorkload
 from tests.support.scale import scaled
@@ -122,3 +125,48 @@ def test_session_that_moves_reads_its_own_write_or_fails():
     assert client.get(KEY).outcome != OK
     stage.heal()
     assert client.get(KEY).value == b"new"
+
+
+def test_local_write_in_flight_needs_every_region_once_its_own_is_leaving():
+    stage = RegionStage(1)
+    world, (first, second, _) = stage.world, stage.eu
+    stage.hold(is_write)
+    write = stage.client(first).put(KEY, b"new", wait=False)
+    world.change(first, b"remove", RemoveRegion("eu", False, False, "us"))
+    stage.until(lambda: world.known_to(first).region("eu").state is RegionState.LEAVING)
+    for message in [*world.network.links[first, second].held]:
+        world.inject(first, second, message)
+    stage.run(0.02)
+    assert write.outcome is None
+
+
+def test_checker_requires_only_the_attempt_that_ended_a_write():
+    stage = RegionStage(1)
+    world, (first, second, third) = stage.world, stage.eu
+    client = stage.client(first, second)
+    for _ in range(2 * SAMPLES_LEAST):  # A client hedges only once it knows the usual latency.
+        client.get(KEY)
+    stage.hold(is_write, [first])
+    stage.hold(is_write, targets=[first])
+    write = client.put(KEY, b"new", at=first)
+    acknowledged = write.acked_dot
+    stage.deliver(is_write, first, third)
+    assert len(world.watch.acknowledgements) == 2
+    assert write.acked_dot == acknowledged is not None
+
+
+def test_cursor_survives_the_removal_of_the_only_other_region():
+    stage = RegionStage(1, feed_s=3_600)
+    world, workloads = stage.world, FeedWorkloads(stage.world, {})
+    consumer = workloads.add("the consumer", "default", region="us", snapshot=True)
+    consumer.follow()
+    stage.put(stage.eu[0], b"old")
+    stage.run(1)
+    world.change(stage.us[0], b"remove", RemoveRegion("eu", False, False, "us"))
+    stage.until(lambda: world.topology.keyspaces[0].n == 3)
+    stage.put(stage.us[0], b"new")
+    stage.until(lambda: not world.topology.is_multi_region)
+    removed_us = world.now_us
+    stage.until(lambda: consumer.view.caught_up_us > removed_us)
+    assert not consumer.outcomes["consume expired"]
+    assert consumer.view.latest[stage.key].state.value == b"new"
