@@ -6,6 +6,7 @@ scripted history for each. `python -m tests.sim.mutants --typed` searches with r
 
 from __future__ import annotations
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 from kvnode.core.keys import is_member
@@ -202,7 +203,7 @@ def _push_does_not_wait():
 
     def concurrent(session, arguments):
         call = prepare(session, arguments)
-        return call._replace(order=Order.WRITE) if arguments[0] == b"RPUSH" else call
+        return replace(call, order=Order.WRITE) if arguments[0] == b"RPUSH" else call
 
     return everywhere(prepare, concurrent)
 
