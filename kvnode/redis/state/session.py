@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from kvnode.core.latches.requester import Hold
 from kvnode.core.node import Node
@@ -108,11 +108,9 @@ class Host:
     lists: ListMemories = field(default_factory=ListMemories)
     """What this node remembers about the lists whose home it is."""
     shared_calls: SharedCalls = field(default_factory=SharedCalls)
-    """The pops and releases that will share calls (kvnode.redis.typed.lists.takers)."""
+    """The pops, releases and member writes that will share calls."""
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
-    member_groups: dict[Hashable, Any] = field(default_factory=dict)
-    """The member writes that further commands can join (kvnode.redis.typed.shared_writes)."""
     large_bytes: int = 0
     """The total size of the large values and replies that commands are reading or building."""
     stats: CommandStats

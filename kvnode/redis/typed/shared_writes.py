@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable, Mapping
+from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
 from kvnode.redis.procedures.steps import Steps
@@ -24,9 +26,10 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class _Group(NamedTuple):
-    changes: dict[bytes, Any]
-    outcome: asyncio.Future[list[Any] | Exception]
+class _Command(NamedTuple):
+    changes: Mapping[bytes, Any]
+    outcome: asyncio.Future[list[Any] | Exception | None]
+    """None means that the command must write its members itself."""
 
 
 def write_shared(
@@ -46,36 +49,35 @@ def write_shared(
     is_free = session.latches.is_alone and session.may_block and session.host.begin_trace is None
     if not is_free or len(changes) >= MEMBERS_PER_STEP:
         return (yield from write(changes))
-    groups: dict[Hashable, _Group] = session.host.member_groups
+    mine = _Command(changes, asyncio.get_running_loop().create_future())
     name = id(session.caller), session.keyspace, kind
-    group = groups.get(name)
-    if (
-        group is not None
-        and (start := len(group.changes)) + len(changes) <= MEMBERS_PER_STEP
-        and group.changes.keys().isdisjoint(changes)
-    ):
-        group.changes.update(changes)
-        outcome = yield group.outcome
+    if call := session.host.shared_calls.add(name, mine, partial(_write_together, write)):
+        yield from call
+    outcome: list[R] | Exception | None = yield mine.outcome
+    if isinstance(outcome, Exception):
+        raise outcome
+    return (yield from write(changes)) if outcome is None else outcome
+
+
+def _write_together(
+    write: Callable[[Mapping[bytes, T]], Steps[list[R]]], commands: list[_Command]
+) -> Steps[None]:
+    changes: dict[bytes, T] = {}
+    included = []
+    for command in commands:
+        fits = len(changes) + len(command.changes) <= MEMBERS_PER_STEP
+        if fits and changes.keys().isdisjoint(command.changes):
+            changes.update(command.changes)
+            included.append(command)
+        else:
+            command.outcome.set_result(None)
+    try:
+        results = iter((yield from write(changes)))
+    except Exception as error:  # noqa: BLE001 (passed on: each command raises it)
+        # After ERR no member was written, and the error may concern only one of the commands.
+        is_retried = isinstance(error, CommandError) and error.code == "ERR" and len(included) > 1
+        for command in included:
+            command.outcome.set_result(None if is_retried else error)
     else:
-        loop, start = asyncio.get_running_loop(), 0
-        group = groups[name] = _Group(dict(changes), loop.create_future())
-        next_pass = loop.create_future()
-        next_pass.set_result(None)
-        yield next_pass
-        if groups.get(name) is group:
-            del groups[name]
-        try:
-            outcome = yield from write(group.changes)
-        except Exception as error:  # noqa: BLE001 (passed on: each command raises it)
-            outcome = error
-        group.outcome.set_result(outcome)
-    if isinstance(outcome, list):
-        return outcome[start : start + len(changes)]
-    if (
-        isinstance(outcome, CommandError)
-        and outcome.code == "ERR"
-        and len(group.changes) > len(changes)
-    ):
-        # No member was written, and the error may concern only another command's.
-        return (yield from write(changes))
-    raise outcome
+        for command in included:
+            command.outcome.set_result(list(islice(results, len(command.changes))))

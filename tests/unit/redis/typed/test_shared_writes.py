@@ -46,4 +46,4 @@ async def test_commands_that_name_the_same_member_stay_apart(site, monkeypatch):
     await at_once(site, "SADD k a")
     lose_latches(monkeypatch)
     assert await at_once(site, "SADD k a", "SADD k b a", "SADD k c") == [0, 1, 1]
-    assert not site.redis.host.member_groups
+    assert not site.redis.host.shared_calls._open
