@@ -162,6 +162,8 @@ class Cluster:
     ) -> None:
         crashes = [node.unreported_crashes() for node in self._nodes.values()]
         self.close()
+        if isinstance(error, KeyboardInterrupt):
+            return  # An interrupted restart makes a node that was killed look as if it had crashed.
         for crash in chain.from_iterable(crashes):
             warnings.warn(crash, RuntimeWarning, stacklevel=2)
 

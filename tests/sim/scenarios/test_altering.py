@@ -98,7 +98,7 @@ def test_replication_factor_is_raised_and_lowered_under_load(seed: int) -> None:
         settle(cluster)
         found = cluster.topology.keyspace("default")
         assert found is not None
-        assert found.numbers == (n, quorum, quorum)
+        assert (found.n, found.r, found.w) == (n, quorum, quorum)
         use(cluster)
     check_well(cluster)
 
