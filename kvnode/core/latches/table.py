@@ -5,9 +5,11 @@ equal and not `EXCLUSIVE`. The table attaches no other meaning to either number.
 
 Invariants:
 - A request is granted all of its latches in one step, and holds none before that.
-- Each latch is granted in the order of arrival. The only exception is that a request which
-  *overtakes* gets a latch that nobody holds. Its command has other latches already, and the
-  requests before it may be waiting for those.
+- Each latch is granted in the order of arrival, with two exceptions:
+  - A request that has waited is granted together with all equal ones that are waiting then, if they
+    can share. Otherwise alternating pushes and pops would each wait for a disk sync.
+  - A request that *overtakes* gets a latch that nobody holds. Its command has other latches
+    already, and the requests before it may be waiting for those.
 - A latch that nobody holds or waits for takes no memory.
 """
 
@@ -51,11 +53,13 @@ class LatchTable:
         self._sharers: dict[int, int] = {}
         """For each latch that has several holders, their number beyond the first."""
         self._queues: dict[int, OrderedDict[LatchRequest, None]] = {}
+        self._equals: dict[frozenset[tuple[int, int]], dict[LatchRequest, None]] = {}
+        """The waiting requests that have no exclusive mode, by their latches and modes."""
 
     @property
     def is_empty(self) -> bool:
         """Whether no latch is held or waited for."""
-        return not self._held and not self._queues
+        return not (self._held or self._queues or self._equals)
 
     def request(self, request: LatchRequest) -> bool:
         """Grant a request if possible, or else queue it if it waits. Return whether it is granted.
@@ -67,6 +71,8 @@ class LatchTable:
         elif request.waits:
             for name in request.modes:
                 self._queues.setdefault(name, OrderedDict())[request] = None
+            if EXCLUSIVE not in request.modes.values():
+                self._equals.setdefault(frozenset(request.modes.items()), {})[request] = None
         return request.is_granted
 
     def release(self, request: LatchRequest) -> None:
@@ -95,9 +101,10 @@ class LatchTable:
                 if request in blocked or (place and not request.overtakes):
                     continue
                 if self._is_grantable(request):
-                    self._leave_queues(request)
-                    self._grant(request)
-                    granted.append(request)
+                    for each in [*self._equals.get(frozenset(request.modes.items()), [request])]:
+                        self._leave_queues(each)
+                        self._grant(each)
+                        granted.append(each)
                     names += request.modes
                     blocked.clear()
                     break
@@ -127,3 +134,7 @@ class LatchTable:
             del self._queues[name][request]
             if not self._queues[name]:
                 del self._queues[name]
+        if equals := self._equals.get(latches := frozenset(request.modes.items())):
+            del equals[request]
+            if not equals:
+                del self._equals[latches]

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import accumulate
 from time import monotonic_ns
 from types import GeneratorType
@@ -22,6 +23,7 @@ from typing import Any
 
 from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
 from kvnode.core.messages import ErrorCode
+from kvnode.redis.execution.combining import COMBINED, group_of, join, run_combined
 from kvnode.redis.execution.event_rules import observe, order_of_observed
 from kvnode.redis.execution.latch_modes import modes_of_call
 from kvnode.redis.execution.observation import Observation
@@ -44,7 +46,7 @@ from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.parser import ARGUMENT_COST
 from kvnode.redis.protocol.replies import CommandError, Reply, Status, WrongType, shown
 from kvnode.redis.protocol.reply_memory import Postponed, ReplyMemory, size_of_reply
-from kvnode.redis.state.session import Session, Transaction
+from kvnode.redis.state.session import Joiner, Session, Transaction
 from kvnode.redis.state.watch import Watch
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import release_latches, take_latches
@@ -171,21 +173,34 @@ class Wave:
         With `may_postpone`, the last calls may get no reply, and must then run in another wave.
         With `is_latched`, the calls run under the latches that the session holds already.
         """
-        stages, count = self._stages, len(self.calls)
+        stages, count, first = self._stages, len(self.calls), self.calls[0]
+        joiners: list[Joiner] = []
         if not is_latched:
             session.latches.is_alone = stages is None
-            if (latches := (stages or self.calls[0]).latches) and self._takes_latches(session):
-                began_ns = monotonic_ns()
+            if (latches := (stages or first).latches) and self._takes_latches(session):
+                began_ns, groups = monotonic_ns(), session.host.joiners
+                group = None
+                if first.command and first.command.name in COMBINED and not first.observation:
+                    group = group_of(session, first.command.name, first.arguments)
+                if group is not None and groups.setdefault(group, joiners) is not joiners:
+                    if replies := (yield from join(groups[group], first.arguments)):
+                        _note_joined(session, first, began_ns, replies[0])
+                        return replies
+                    group = None
                 try:
                     yield from take_latches(session, {session.keyspace: latches})
                 except CommandError as error:
                     self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
+                groups.pop(group, None)
                 self._waited_ns = monotonic_ns() - began_ns
         first_optional = stages.first_optional if stages and may_postpone else count
         memory = ReplyMemory(session.host, count, self._is_read, first_optional)
         outer, session.reply_memory = session.reply_memory, memory
         try:
-            if stages is None:
+            if joiners:
+                run = partial(self._run_with, session)
+                replies = [(yield from run_combined(first.arguments, joiners, run))]
+            elif stages is None:
                 replies = [(yield from self._run_one(session, self.calls[0]))]
             else:
                 replies = yield from self._run_several(session, stages, memory)
@@ -215,6 +230,9 @@ class Wave:
     ) -> Steps[list[Reply]]:
         commands = [self._run_one(session, self.calls[place], memory) for place in stage]
         return together(commands, lambda at: memory.switch_to(stage[at]))
+
+    def _run_with(self, session: Session, arguments: list[bytes]) -> Steps[Reply]:
+        return self._run_one(session, replace(self.calls[0], arguments=arguments))
 
     def _is_read(self, place: int) -> bool:
         command = self.calls[place].command
@@ -252,6 +270,13 @@ def _refused(session: Session, call: Call, error: CommandError, began_ns: int) -
     return Call(None, call.arguments, reply=error.with_traceback(None))
 
 
+def _note_joined(session: Session, call: Call, began_ns: int, reply: Reply) -> None:
+    """Count a command that has run as a part of another one."""
+    assert call.command is not None
+    outcome = outcome_of(reply) if isinstance(reply, CommandError) else 0
+    session.host.stats.note(call.command.name, began_ns, outcome)
+
+
 def _is_like(call: Call, other: Call) -> bool:
     return call.command is other.command and call.keys == other.keys
 
@@ -272,8 +297,7 @@ def _run_joined(
     for call in calls[1:]:
         if call.observation is not None and first.observation is not None:
             call.observation.events = first.observation.events
-        outcome = [outcome_of(reply)] if isinstance(reply, CommandError) else []
-        session.host.stats.note(first.command.name, began_ns, *outcome)
+        _note_joined(session, call, began_ns, reply)
     if not isinstance(reply, int):
         return [reply] * len(calls)
     sizes = [len(call.arguments) - 2 for call in calls]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
@@ -30,7 +31,7 @@ from kvnode.redis.monitoring.spans import BeginTrace
 from kvnode.redis.monitoring.stats import CommandStats
 from kvnode.redis.procedures.driver import THIS_NODE
 from kvnode.redis.procedures.steps import Steps
-from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.redis.protocol.reply_memory import ReplyMemory
 from kvnode.redis.state.key_queues import KeyQueues
 from kvnode.redis.state.list_memory import ListMemories
@@ -109,6 +110,8 @@ class Host:
     """What this node remembers about the lists whose home it is."""
     shared_calls: SharedCalls = field(default_factory=SharedCalls)
     """The pops, releases and member writes that will share calls."""
+    joiners: dict[Hashable, list[Joiner]] = field(default_factory=dict)
+    """The commands that have joined a waiting one (kvnode.redis.execution.combining)."""
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
     large_bytes: int = 0
@@ -187,6 +190,13 @@ class NoConnection:
         self.is_closing = True
 
     abort = hang_up = close
+
+
+class Joiner(NamedTuple):
+    """A command that another connection's command will run."""
+
+    arguments: list[bytes]
+    replies: asyncio.Future[list[Reply]]
 
 
 class FollowUp(NamedTuple):
@@ -296,6 +306,14 @@ class Session:
     def become(self, caller: Caller) -> None:
         """Run the following commands as another caller."""
         self.caller, self.is_authenticated = caller, caller is not NOBODY
+
+    @property
+    def may_share_calls(self) -> bool:
+        """Whether another connection's command may make the requests of the running one.
+
+        A pipeline's commands run in lockstep, a script's may be buffered, and spans need requests.
+        """
+        return self.latches.is_alone and self.may_block and self.host.begin_trace is None
 
     def scope(self) -> Scope:
         """Return the region and the level of the session's reads and writes."""

@@ -45,9 +45,7 @@ def write_shared(
     Raises:
         CommandError: `write` raised it.
     """
-    # A pipeline's commands run in lockstep, a script's may be buffered, and a span needs requests.
-    is_free = session.latches.is_alone and session.may_block and session.host.begin_trace is None
-    if not is_free or len(changes) >= MEMBERS_PER_STEP:
+    if not session.may_share_calls or len(changes) >= MEMBERS_PER_STEP:
         return (yield from write(changes))
     mine = _Command(changes, asyncio.get_running_loop().create_future())
     name = id(session.caller), session.keyspace, kind

@@ -61,6 +61,26 @@ def check(nodes, names, expected):
     )
 
 
+def test_many_connections_that_write_the_same_members_get_the_replies_of_some_order(trio):
+    names, rounds = ("n1", "n2", "n3") * 5, scaled(8, soak=400)
+    total = len(names) * rounds
+
+    def work(client, name):
+        lines = ["HINCRBY busy:hash hits 1", "SPOP busy:pool", "HSET busy:hash {} v"]
+        lines += ["SADD busy:set {}", "ZADD busy:ranking 1 {}"]
+        return [[client(*line.format(at).split()) for line in lines] for at in range(rounds)]
+
+    with RespClient(trio.node("n1").address) as client:
+        assert client("SADD", "busy:pool", *range(total)) == total
+        assert client.pipeline(["HSET busy:hash hits 0", "EXPIRE busy:hash 86400"]) == [1, 1]
+        rows = [row for rows in on_each(trio, names, work) for row in rows]
+        counts, popped, *added = zip(*rows, strict=True)
+        assert sorted(counts) == [*range(1, total + 1)]
+        assert sorted(map(int, popped)) == [*range(total)]
+        assert [*map(sum, added)] == [rounds] * 3
+        assert client("TTL", "busy:hash") > 0
+
+
 def test_concurrent_writes_after_a_deletion_all_count_while_a_node_dies_and_returns(trio):
     everyone = ("n1", "n2", "n3")
     write_concurrently(trio, everyone, "before")

@@ -12,8 +12,10 @@ from kvnode.core.latches.table import LatchTable
 from kvnode.core.ring.topology import Topology
 from kvnode.core.users.rights import User
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
+from kvnode.redis.execution.dispatch import prepare
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.server.service import RedisService
+from kvnode.redis.state.session import node_session
 from kvnode.runtime.access.certificates import NODE_URI, USER_URI
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.access.principals import ANYBODY
@@ -163,6 +165,12 @@ class RedisSite(Site):
     def connect(self, holder: Any = None, host: str = "127.0.0.1") -> FakeConnection:
         """Open a connection. `holder` is the client's certificate."""
         return FakeConnection(self, holder, host)
+
+
+def hold(site, line, keyspace="default"):
+    """Take the latches of a command, as if it were running."""
+    call = prepare(node_session(site.redis.host, keyspace), line.encode().split())
+    return site.node.latches.acquire({keyspace: call.latches})
 
 
 def lose_latches(monkeypatch) -> None:

@@ -5,21 +5,13 @@ import asyncio
 import pytest
 
 from kvnode.core.latches.requester import PART_LATCHES_MAX
-from kvnode.redis.execution.dispatch import prepare
 from kvnode.redis.execution.latch_modes import LATCHED_MEMBERS_MAX
 from kvnode.redis.isolation import scripts
-from kvnode.redis.state.session import node_session
 from kvnode.redis.values import latching
-from tests.unit.redis.builders import on_a_node
+from tests.unit.redis.builders import hold, on_a_node
 
 MANY_MEMBERS = " ".join(map(str, range(LATCHED_MEMBERS_MAX + 1)))
 MANY_KEYS = " ".join(map(str, range(PART_LATCHES_MAX)))
-
-
-def hold(site, line, keyspace="default"):
-    """Take the latches of a command, as if it were running."""
-    call = prepare(node_session(site.redis.host, keyspace), line.encode().split())
-    return site.node.latches.acquire({keyspace: call.latches})
 
 
 async def start(site, *commands):
@@ -66,6 +58,21 @@ async def test_command_waits_only_for_those_that_conflict_with_it(site, running,
     site.node.latches.release(held)
     assert not any(hasattr(reply, "code") for reply in await task)
     assert site.node.latches.table.is_empty
+
+
+async def test_equal_waiting_commands_take_one_turn_and_later_ones_wait_for_the_next(site):
+    latches, running = site.node.latches, hold(site, "DEL k")
+    lines = ["LPUSH k a", "RPOP k", "DEL k", "LPUSH k b", "RPOP k", "DEL k", "LPUSH k c"]
+    holds = dict(enumerate(hold(site, line) for line in lines))
+    latches.release(holds.pop(6))
+    latches.release(running)
+    holds[7], turns = hold(site, "LPUSH k late"), []
+    while turn := [place for place, each in holds.items() if each.is_granted]:
+        turns.append(turn)
+        for place in turn:
+            latches.release(holds.pop(place))
+    assert turns == [[0, 3], [1, 4], [2], [5], [7]]
+    assert latches.table.is_empty
 
 
 def test_commands_that_wait_too_long_fail_without_any_effect(monkeypatch):
