@@ -89,6 +89,7 @@ class Workers:
         """Start the processes. Raise WorkerDied if one cannot connect."""
         command = [
             generator.python,
+            "-P",
             "-m",
             "kvnode.bench.worker",
             generator.adapter,

@@ -55,7 +55,8 @@ if TYPE_CHECKING:
     from kvnode.cli.cluster.region_links import RegionLinks
 
 CONFIG_FILE = "cluster.toml"
-SERVE = (sys.executable, "-m", "kvnode.cli.main", "serve")
+# Without -P, a file such as queue.py in the current directory would replace the standard module.
+SERVE = (sys.executable, "-P", "-m", "kvnode.cli.main", "serve")
 
 READY_TIMEOUT_S = 60.0
 """Seconds to wait for a node to become ready. Replaying a large write-ahead log or catching up with

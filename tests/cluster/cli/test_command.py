@@ -293,3 +293,18 @@ def test_up_starts_five_nodes_and_reports_the_startup_time(tmp_path: Path) -> No
     took_s = float(line.split()[4])
     assert took_s > 0
     soak_bound("seconds until five nodes are ready", took_s, at_most=3)
+
+
+def test_python_files_in_the_current_directory_are_not_imported(tmp_path, monkeypatch):
+    (tmp_path / "random.py").write_text("raise SystemExit('the wrong module was imported')")
+    monkeypatch.setattr(sys, "path", [os.path.realpath(each) for each in sys.path])
+    monkeypatch.chdir(tmp_path)
+    # An installed command ignores the current directory too. The fork server does not know -uP.
+    run = partial(call, program=[sys.executable, "-uP", *COMMAND[1:]])
+    try:
+        began = run("up", "--nodes", 1, "--base-port", free_base(1), "--detach")
+        assert began.returncode == 0, began.stderr
+        measured = run("bench", "--seconds", 0.1, "--keys", 10)
+        assert measured.returncode == 0, measured.stderr
+    finally:
+        run("down")

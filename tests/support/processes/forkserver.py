@@ -47,6 +47,7 @@ _WRAPPERS = (
 )
 _COMMANDS = {
     (sys.executable, "-m", "kvnode.cli.main"): "kvnode",
+    (sys.executable, "-P", "-m", "kvnode.cli.main"): "kvnode",
     command_found(): "kvnode",
     **{(sys.executable, "-m", module): module for module in _WRAPPERS},
 }
