@@ -133,7 +133,7 @@ def compare_checkouts(arguments: argparse.Namespace) -> int:
             arguments.only,
             rounds=arguments.rounds,
             seconds=arguments.seconds,
-            tell=lambda line: print(line, file=sys.stderr, flush=True),
+            tell=_print_line,
         )
     print(compare.table(rows))
     made = {"machine": where, "settings": _kept(arguments), "rows": [row._asdict() for row in rows]}
@@ -154,7 +154,7 @@ def compare_sizes(arguments: argparse.Namespace) -> int:
         seed=arguments.seed,
         parent=arguments.dir,
     )
-    measured = scale.measure(plan, lambda line: print(line, file=sys.stderr, flush=True))
+    measured = scale.measure(plan, _print_line)
     made = scale.document(machine=where, settings=_kept(arguments), measured=measured)
     print("\n\n".join(map(report.aligned, scale.tables(made))))
     _keep(arguments.json, made)
@@ -225,7 +225,7 @@ def compare_and_set(arguments: argparse.Namespace) -> int:
                 seconds=arguments.seconds,
                 warm_s=arguments.warm,
                 rounds=arguments.rounds,
-                report=lambda line: print(line, file=sys.stderr, flush=True),
+                report=_print_line,
             )
         )
     notes = {target.name: target.notes for target in targets}
@@ -290,7 +290,7 @@ def between_regions(arguments: argparse.Namespace) -> int:
         rounds=arguments.rounds,
         writes=arguments.keys,
         parent=arguments.dir,
-        report=lambda line: print(line, file=sys.stderr, flush=True),
+        report=_print_line,
     )
     made = regions.document(machine=where, settings=_kept(arguments), rows=rows)
     print(report.aligned(regions.table(made)))
@@ -305,7 +305,7 @@ def redis_protocol(arguments: argparse.Namespace) -> int:
         seconds=arguments.seconds,
         rounds=arguments.rounds,
         parent=arguments.dir,
-        report=lambda line: print(line, file=sys.stderr, flush=True),
+        report=_print_line,
     )
     made = resp.document(machine=where, settings=_kept(arguments), rows=rows)
     print(report.aligned(resp.table(made)))
@@ -322,7 +322,7 @@ def typed_keys(arguments: argparse.Namespace) -> int:
         commands=arguments.commands,
         rounds=arguments.rounds,
         parent=arguments.dir,
-        report=lambda line: print(line, file=sys.stderr, flush=True),
+        report=_print_line,
     )
     measured = data_types.measure(plan)
     made = data_types.document(machine=where, settings=_kept(arguments), measured=measured)
@@ -373,8 +373,12 @@ _DOES = {
 # ---- Helpers ----
 
 
+def _print_line(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
+
+
 def _print_progress(result: Result) -> None:
-    print(report.progress(result), file=sys.stderr, flush=True)
+    _print_line(report.progress(result))
 
 
 def _targets(stack: ExitStack, arguments: argparse.Namespace) -> list[Target]:

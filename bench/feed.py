@@ -39,9 +39,9 @@ _CALLS, _OLD_CALLS = "Python calls per put without a feed", "Python calls per pu
 _PUT, _DELAY = "{}: put p50, ms", "{}: acknowledgement to event p50, ms"
 _COMPARISONS = {
     _CALLS: (_OLD_CALLS, "at most 1.01 of the baseline"),
-    _FED: (_PLAIN, "at least 0.85 of those without"),
-    _EVENTS: (_FED, "at least 1 of puts/s with a feed"),
-    _DELAY.format("kvnode"): (_PUT.format("kvnode"), "at most 5 of a put"),
+    _FED: (_PLAIN, "at least 0.85 times the rate without"),
+    _EVENTS: (_FED, "at least the rate of puts with a feed"),
+    _DELAY.format("kvnode"): (_PUT.format("kvnode"), "at most 5 times the latency of a put"),
     _DELAY.format("etcd"): (_PUT.format("etcd"), ""),
     _IDLE: ("", "under 5"),
 }
@@ -100,7 +100,7 @@ def rows(samples: Mapping[str, Sequence[float]]) -> list[dict[str, str]]:
         other, target = _COMPARISONS.get(name, ("", ""))
         ratios = [a / b for a, b in zip(values, samples[other], strict=True)] if other else []
         ratio = f"{median(ratios):.3f}" if ratios else ""
-        value = f"{median(values):,.2f}"
+        value = f"{median(values):,.{0 if '/s' in name else 2}f}"
         found.append({"figure": name, "median": value, "ratio": ratio, "target": target})
     return found
 

@@ -10,6 +10,7 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,8 @@ from kvclient import Client
 from kvclient.testing.ports import Ports
 
 FORMAT = 2
-COMMANDS = ("SET", "GET", "INCR", "LPUSH", "RPOP", "HSET", "ZADD")
+_QUEUE = "LPUSH with BRPOP"
+COMMANDS = ("SET", "GET", "INCR", "LPUSH", "RPOP", "HSET", "ZADD", "HINCRBY hash field 1", _QUEUE)
 _OWN = str(Path(sys.executable).with_name("kvnode"))
 _TIMEOUT_S = 120.0
 _CONNECTIONS = 50
@@ -50,6 +52,11 @@ def _cluster(kvnode: str, parent: Path | None, *, isolates: bool = True) -> Iter
 
 
 def _rate(address: str, command: str, operations: int) -> float:
+    if command == _QUEUE:
+        lines = "LPUSH queue item", "BRPOP queue 0"
+        loads = [Load(line, _CONNECTIONS // 2, pipeline=1) for line in lines]
+        with ThreadPoolExecutor() as pool:
+            return min(pool.map(lambda load: tool_rate(address, load, operations), loads))
     if command == "RPOP":  # A pop from an empty list would be only a read.
         host, _, port = address.rpartition(":")
         cli = [program("redis-cli", "redis-tools"), "-e", "-h", host, "-p", port]

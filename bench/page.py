@@ -46,11 +46,14 @@ _HEAD = """# Benchmark results
 [benchmark guide](../README.md) explains the workloads, the columns and each store's guarantees.
 
 All nodes and the load generator shared one machine. Unless a section says otherwise, each store has
-three nodes, and syncs writes to disk before it acknowledges them. Figures and ratios are medians
-over alternating rounds. They are noisy where "other CPU" is above 0.1.
+three nodes, and syncs writes to disk before it acknowledges them. Figures are medians over
+alternating rounds. A ratio is the median of the rounds' ratios, so it can differ from the ratio of
+the medians beside it. Sections differ in their keys and load generators, and a virtual machine's
+speed drifts, so compare figures only within a section.
 """
 _TARGETS = """## Targets
 
+These are the project's goals for speed. The sections on regions and the change feed have their own.
 The ratio divides kvnode's figure by the other's in the same round, and the range covers all rounds.
 Latencies were measured through each store's Python client.
 """
@@ -112,6 +115,7 @@ def render(
     plots: list[Plot] = []
     for name, document in documents:
         lines, drawn = _SECTIONS[document["kind"]](name, document)
+        lines.insert(1, _source(name, document["settings"]))
         if any(document["machine"][field] != first[field] for field in _SETUP):
             lines.insert(1, _origin(document["machine"]))
         drawn = [one for one in drawn if only is None or one.stem in only]
@@ -135,7 +139,7 @@ def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         title += ", with native benchmark tools"
     if settings.get("durability") == "defaults":
         title += ", with default durability"
-    lines = [*_heading(name, title), *_notes(document["notes"])]
+    lines = [_heading(title), *_notes(document["notes"])]
     lines += [*_table(rows), *_per_key(rows), *_failures(rows)]
     plots = []
     for size in dict.fromkeys(row["value_bytes"] for row in rows):
@@ -150,7 +154,13 @@ def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     runs = document["runs"]
-    lines = _heading(name, "Killing a node under load")
+    about = (
+        "The node is the leader if the store has one. Its process is killed, which peers notice\n"
+        "sooner than a machine that stops responding. The figures are medians of the rounds.\n"
+    )
+    lines = [_heading("Killing a node under load"), about]
+    if rate := document["settings"].get("rate"):
+        lines.append(f"The client starts {rate:,.0f} operations per second.\n")
     if document["settings"].get("durability") == "defaults":
         lines.append("Each store uses its default durability settings.\n")
     lines += _notes({run["system"]: run["notes"] for run in runs})
@@ -184,7 +194,7 @@ def _grown(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "node, including heartbeats. The last table times computations on a simulated ring.\n"
     )
     lines = [
-        *_heading(name, "Cost of larger clusters"),
+        _heading("Cost of larger clusters"),
         about,
         *_markdown_tables(growth.tables(document)),
         *_failures(document["medians"]),
@@ -197,7 +207,7 @@ def _scaled(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "Reads choose their keys uniformly, and the page cache is warm. The memory is the largest\n"
         "resident size of any node.\n"
     )
-    lines = [*_heading(name, "Cost of more keys"), about]
+    lines = [_heading("Cost of more keys"), about]
     runs = [*document["reads"], *document["starts"]]
     if failed := sum(sum(run["faults"].values()) for run in runs):
         lines.append(f"**Failed**: {failed:,} reads.\n")
@@ -211,7 +221,7 @@ def _scaled(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 
 def _started(name: str, document: Document) -> tuple[list[str], list[Plot]]:
-    lines = [*_heading(name, "Startup time of a new cluster")]
+    lines = [_heading("Startup time of a new cluster")]
     return [*lines, *_markdown_tables([starting.table(document)])], []
 
 
@@ -220,7 +230,7 @@ def _single(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "Values have 100 bytes, and a range returns ten entries. The Python calls are those of\n"
         "the client and all three nodes together.\n"
     )
-    lines = [*_heading(name, "Operations with one request in flight"), about]
+    lines = [_heading("Operations with one request in flight"), about]
     return [*lines, *_markdown_tables([single.table(document)])], []
 
 
@@ -231,9 +241,10 @@ def _compared_and_set(name: str, document: Document) -> tuple[list[str], list[Pl
         "returns. `next_number` is not a compare-and-set: kvnode computes the number itself, so\n"
         "no attempt fails. Only successful updates count, and their latency includes all retries.\n"
         "Errors are attempts that timed out or failed otherwise, in all rounds together.\n"
+        "The callers share one client. The same caller tends to win repeatedly, so read the p99.\n"
     )
     title = f"Compare-and-set of one key on {listed([*document['notes']])}"
-    lines = [*_heading(name, title), about, *_notes(document["notes"])]
+    lines = [_heading(title), about, *_notes(document["notes"])]
     return [*lines, *_markdown_tables([cas.table(document)])], []
 
 
@@ -245,7 +256,7 @@ def _redis_protocol(name: str, document: Document) -> tuple[list[str], list[Plot
         "disk has a write, and reads from memory, whereas kvnode waits for two nodes in both\n"
         "cases. There are 10,000 keys, and values have 100 bytes.\n"
     )
-    lines = [*_heading(name, "The Redis protocol"), about]
+    lines = [_heading("The Redis protocol"), about]
     return [*lines, *_markdown_tables([resp.table(document)])], []
 
 
@@ -253,8 +264,9 @@ def _isolation(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
         "`redis-benchmark` has 50 connections to one node. The ratios divide this commit's rate,\n"
         "with `isolate_commands` (the default) and without, by the rate in the second column.\n"
+        "In `LPUSH with BRPOP`, half of the connections push and half pop, and items are counted.\n"
     )
-    lines = [*_heading(name, "Redis commands and their isolation"), about]
+    lines = [_heading("Redis commands and their isolation"), about]
     return [*lines, *_markdown_tables([isolation.table(document)])], []
 
 
@@ -264,7 +276,7 @@ def _feed(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "latency with one put after a pause.\n"
         "A delay is negative if the event arrives before the put's acknowledgement.\n"
     )
-    lines = [*_heading(name, "The change feed"), about]
+    lines = [_heading("The change feed"), about]
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
@@ -277,7 +289,7 @@ def _regions(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "limits its rate with either delay. The targets are at most 1.2 times for local requests,\n"
         "1.3 round trips for a global put, and 2 times for catching up.\n"
     )
-    lines = [*_heading(name, "Regions"), about]
+    lines = [_heading("Regions"), about]
     return [*lines, *_markdown_tables([regions.table(document)])], []
 
 
@@ -287,7 +299,7 @@ def _data_types(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "rounds. The CPU time and the Python calls are those of all nodes, per command. ZADD\n"
         "gives a member a new score. A sliding window repeats ZREMRANGEBYSCORE, ZCARD and ZADD.\n"
     )
-    lines = [*_heading(name, "Data types"), about]
+    lines = [_heading("Data types"), about]
     return [*lines, *_markdown_tables(data_types.tables(document))], []
 
 
@@ -323,8 +335,14 @@ def _stem(name: str) -> str:
     return name.partition(".")[0]
 
 
-def _heading(name: str, title: str) -> list[str]:
-    return [f"## {title}\n", f"Data: `{name}`.\n"]
+def _heading(title: str) -> str:
+    return f"## {title}\n"
+
+
+def _source(name: str, settings: Mapping[str, Any]) -> str:
+    rounds = f" Rounds: {settings['rounds']}." if settings.get("rounds") else ""
+    seconds = f" Each run lasts about {settings['seconds']:g} s." if settings.get("seconds") else ""
+    return f"Data: `{name}`.{rounds}{seconds}\n"
 
 
 def _origin(machine: Mapping[str, Any]) -> str:

@@ -74,14 +74,18 @@ def tool_values() -> dict[bytes, bytes]:
 
 
 def tool_rate(address: str, load: Load, operations: int) -> float:
-    """Run redis-benchmark, and return its operations per second. An error reply fails the run."""
+    """Run redis-benchmark, and return its operations per second. An error reply fails the run.
+
+    The load's command is the name of one of the tool's tests, or a command with its arguments.
+    """
     host, _, port = address.rpartition(":")
     in_flight = load.connections * load.pipeline
     options = {
-        "-h": host, "-p": port, "-t": load.command, "-c": load.connections, "-P": load.pipeline,
+        "-h": host, "-p": port, "-c": load.connections, "-P": load.pipeline,
         "-n": max(1, operations // in_flight) * in_flight, "-d": len(_VALUE), "-r": _KEYS,
     }  # fmt: skip
     words = [str(word) for pair in options.items() for word in pair]
+    words += load.command.split() if " " in load.command else ["-t", load.command]
     printed = output([program("redis-benchmark", "redis-tools"), "--csv", *words], _TOOL_TIMEOUT_S)
     return number(rf'"{load.command}","([\d.]+)"', printed)
 

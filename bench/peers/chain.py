@@ -40,7 +40,7 @@ def started(wanted: Wanted) -> Iterator[Target]:
             pids=running.pids,
             adapter="bench.peers.chain:connect",
             notes=(
-                "not a store, but the lower limit for Python",
+                "not a store, but the lowest latency of one unbatched request in Python",
                 "three uvloop processes make the same hops and syncs as kvnode, and nothing else",
             ),
         )

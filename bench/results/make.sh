@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Repeats every measurement, and replaces the page, data and plots in this directory, and the table in
-# the project's README. It takes about 17 minutes, and needs an otherwise idle machine.
+# the project's README. It takes about 25 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
@@ -87,17 +87,17 @@ step() {
 load=(--workload put,get --value-bytes 100 --seconds 0.8 --warm 0.2)
 short=(--seconds 0.1 --warm 0.05 --keys 1000)
 
-step synced run "${load[@]}" --systems kvnode,etcd,redis,chain --in-flight 1,128 --rounds 5 -- "${short[@]}"
-step own run "${load[@]}" --generator own --systems kvnode,etcd --workload put --in-flight 1,16,1024 --seconds 1.2 --rounds 5 -- "${short[@]}"
-step cas cas --systems kvnode,etcd --seconds 0.8 --rounds 5 -- --seconds 0.1 --warm 0
-step isolation isolation --baseline "$old/run" --seconds 0.8 --rounds 5 -- --seconds 0.1
-step resp resp --seconds 0.3 -- --seconds 0.05
+step synced run "${load[@]}" --systems kvnode,etcd,redis,chain --in-flight 1,128 --rounds 7 -- "${short[@]}"
+step own run "${load[@]}" --generator own --systems kvnode,etcd --workload put --in-flight 1,16,1024 --seconds 2 --rounds 7 -- "${short[@]}"
+step cas cas --systems kvnode,etcd --seconds 0.8 --rounds 7 -- --seconds 0.1 --warm 0
+step isolation isolation --baseline "$old/run" --seconds 1 --rounds 7 -- --seconds 0.1
+step resp resp --seconds 0.6 -- --seconds 0.05
 step single single --rounds 3 -- --keys 20
 step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
 step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1
 step growth growth "${load[@]}" --in-flight 1,128 --keys 2000 --idle 1 --partitions 4096 -- "${short[@]}" --sizes 3,12
 step scale scale --starts 0 --seconds 1 --rounds 3 -- --keys 1000,50000 --seconds 0.1
-step regions regions -- --keys 100 --seconds 0.1
+step regions regions --seconds 3 --rounds 7 -- --keys 100 --seconds 0.1
 step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1
 step start start --rounds 3 --
 
