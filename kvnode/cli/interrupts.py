@@ -19,6 +19,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
+from kvproto.signals import deferred as deferred
+from kvproto.signals import is_main_thread
+
 INTERRUPTED = 130
 """The status that a command returns after it has reported an interrupt itself."""
 NOTHING_CHANGED = "nothing was changed"
@@ -72,22 +75,6 @@ def exit_status() -> int:
 
 
 @contextmanager
-def deferred() -> Iterator[None]:
-    """Delay an interrupt until the end of a short block that must not be left half done."""
-    arrived: list[int] = []
-    if not _is_main_thread() or not callable(before := signal.getsignal(signal.SIGINT)):
-        yield
-        return
-    signal.signal(signal.SIGINT, lambda number, _: arrived.append(number))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, before)
-        if arrived:
-            before(signal.SIGINT, None)
-
-
-@contextmanager
 def handled(mask: set[int], *, owns_process: bool) -> Iterator[Callable[[], object]]:
     """Handle the signals while a command runs. The caller has blocked them.
 
@@ -102,7 +89,7 @@ def handled(mask: set[int], *, owns_process: bool) -> Iterator[Callable[[], obje
     """
     global _state  # noqa: PLW0603 (signal handlers belong to the whole process)
     _state = _State()
-    if not _is_main_thread():
+    if not is_main_thread():
         yield lambda: signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         return
     before = {number: signal.getsignal(number) for number in _SIGNALS}
@@ -136,7 +123,7 @@ def handled(mask: set[int], *, owns_process: bool) -> Iterator[Callable[[], obje
 
 def ignore_further() -> None:
     """Ignore further interrupts until the command ends, so that its final message is printed."""
-    if _is_main_thread():
+    if is_main_thread():
         signal.signal(signal.SIGINT, lambda *_: None)
 
 
@@ -179,8 +166,3 @@ def _forward(number: int, frame: FrameType | None) -> None:
 def _redeliver() -> None:
     time.sleep(_REDELIVER_S)
     os.kill(os.getpid(), _state.signal)
-
-
-def _is_main_thread() -> bool:
-    threading = sys.modules.get("threading")
-    return threading is None or threading.current_thread() is threading.main_thread()

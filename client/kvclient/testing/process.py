@@ -26,6 +26,7 @@ from typing import Literal, TypeAlias
 
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, NodeFiles
 from kvclient.testing.ports import HTTP_PORT_OFFSET
+from kvproto.signals import deferred
 from kvproto.tls import TLS
 
 END_S = 20.0
@@ -149,7 +150,8 @@ class NodeProcess:
         self._earlier_crashes = self.unreported_crashes()
         self.is_paused = self._is_exit_expected = self._is_exit_reported = False
         self.files.folder.mkdir(parents=True, exist_ok=True)
-        with self.files.complaints.open("wb") as complaints:
+        # An interrupt inside `Popen` would leave a process whose pid nobody knows.
+        with deferred(), self.files.complaints.open("wb") as complaints:
             self._child = subprocess.Popen(
                 self._command,
                 stdin=subprocess.DEVNULL,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -39,6 +40,27 @@ def test_node_that_never_ran_has_no_pid_or_exit_status(
     assert (one.pid, one.exit_status, one.wait()) == (None, None, True)
     with pytest.raises(KitError, match="n1 is not running"):
         one.signal(signal.SIGTERM)
+
+
+def test_node_whose_start_is_interrupted_can_still_be_killed(made, tmp_path, monkeypatch):
+    children, popen = [], subprocess.Popen
+
+    def interrupted(*arguments, **options):
+        children.append(popen(*arguments, **options))
+        signal.getsignal(signal.SIGINT)(signal.SIGINT, None)
+        return children[0]
+
+    one = node(made, tmp_path)
+    monkeypatch.setattr(subprocess, "Popen", interrupted)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            one.start()
+        one.kill()
+        assert children[0].poll() == -signal.SIGKILL
+    finally:
+        signal.signal(signal.SIGINT, before)
+        children[0].kill()
 
 
 def test_node_cannot_start_twice_and_exits_on_a_signal(
