@@ -165,20 +165,22 @@ def up(args: list[str]) -> None:
     become("kvnode", "up", *args)
 
 
-def passes(check: tuple[str, ...]) -> bool:
-    """Run one static check, and print its verdict, with its output if it fails."""
-    name, tool, *args = check
-    done = subprocess.run([BIN / tool, *args], cwd=ROOT, input="", capture_output=True, text=True)
-    verdict = f"failed\n{done.stdout}{done.stderr}" if done.returncode else "ok"
-    print(f"-- {name}: {verdict}", flush=True)
-    return done.returncode == 0
+def run_check(check: tuple[str, ...]) -> subprocess.CompletedProcess[str]:
+    """Run one static check, and capture its output."""
+    _, tool, *args = check
+    return subprocess.run([BIN / tool, *args], cwd=ROOT, input="", capture_output=True, text=True)
 
 
 def check(args: list[str]) -> None:
     """Run only the static checks."""
     setup("dev")
+    failures = 0
     with ThreadPoolExecutor(2) as pool:
-        failures = list(pool.map(passes, CHECKS)).count(False)
+        # Only this thread prints, because the lines of concurrent prints can be interleaved.
+        for (name, *_), done in zip(CHECKS, pool.map(run_check, CHECKS), strict=True):
+            verdict = f"failed\n{done.stdout}{done.stderr}" if done.returncode else "ok"
+            print(f"-- {name}: {verdict}", flush=True)
+            failures += done.returncode != 0
     if failures:
         sys.exit(f"dev.py: {failures} of {len(CHECKS)} checks failed; see above")
 

@@ -186,6 +186,13 @@ def test_a_failed_check_shows_its_output_and_fails_the_run(ending, monkeypatch, 
     assert "ruff check ." in capfd.readouterr().out
 
 
+def test_verdicts_are_whole_lines_in_the_order_of_the_checks(ending, monkeypatch, capfd):
+    ending('"") sleep 0.2;;')  # The first check, which has no arguments, ends last.
+    monkeypatch.setattr(dev, "setup", lambda kind: None)
+    dev.check([])
+    assert capfd.readouterr().out.splitlines() == [f"-- {name}: ok" for name, *_ in dev.CHECKS]
+
+
 def test_test_verb_lets_nodes_write_bytecode(ran: list[tuple[str, ...]]) -> None:
     dev.test(["tests/cluster"])
     assert ("python", "-m", "pytest", "tests/cluster") in ran
