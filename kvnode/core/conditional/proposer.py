@@ -30,7 +30,7 @@ from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.apply import Attempt, apply_batch
 from kvnode.core.conditional.failures import failure_of
 from kvnode.core.conditional.queues import Environment, KeyQueues, Reason
-from kvnode.core.conditional.quorums import callers_quorums, quorums_of
+from kvnode.core.conditional.quorums import plain_quorums, quorums_of
 from kvnode.core.conditional.register import (
     current_version,
     propose,
@@ -247,14 +247,15 @@ class KeyProposer:
             self._quorums[partition, keyspace.name] = found
         return found
 
-    def _include_callers(self, round_: Round, nodes: Sequence[NodeNumber]) -> None:
-        """Make the phase that begins wait for its callers' regions too, among these replicas."""
+    def _include_regions(self, round_: Round, nodes: Sequence[NodeNumber]) -> None:
+        """Make the phase that begins wait for the regions' quorums too, among these replicas."""
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(round_.key))
         assert keyspace is not None
         scopes = [call.write.scope for call in round_.calls[: round_.size]]
+        levels = [scope.level for scope in scopes if scope]
         usable = [node for node in self._healthy(nodes) if node not in round_.excused]
-        round_.regional = callers_quorums(topology, round_.partition, keyspace, scopes, usable)
+        round_.regional = plain_quorums(topology, round_.partition, keyspace, levels, usable)
 
     # ---- PREPARE -------------------------------------------------------------------------
 
@@ -265,7 +266,7 @@ class KeyProposer:
         nodes, size = round_.quorums[0]
         near = self._env.nearest(nodes)
         if self._replica.topology.is_multi_region:
-            self._include_callers(round_, nodes)
+            self._include_regions(round_, nodes)
             asks_all = asks_all or not round_.is_met_by(near[:size])
         self._send_prepares(round_, near if asks_all else near[:size])
 
@@ -443,7 +444,7 @@ class KeyProposer:
         holders = [*{node: None for quorum in round_.quorums for node in quorum.nodes}]
         round_.pending = dict.fromkeys(env.nearest(holders))
         if replica.topology.is_multi_region:
-            self._include_callers(round_, holders)
+            self._include_regions(round_, holders)
         request = ReplicaWrite(round_.id, round_.key, encoded, round_.due_at, WriteKind.PROPOSAL, 0)
         for node in round_.pending:
             if node == replica.number:

@@ -28,22 +28,24 @@ def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> 
     return tuple(_quorum(topology, nodes, numbers) for nodes in lists for numbers in settings)
 
 
-def callers_quorums(
+def plain_quorums(
     topology: Topology,
     partition: Partition,
     keyspace: Keyspace,
-    scopes: Iterable[Scope | None],
+    levels: Iterable[Consistency | None],
     usable: Container[int],
 ) -> tuple[Quorum, ...]:
-    """Return the quorums of the callers' plain requests, as far as `usable` replicas can meet them.
+    """Return every region's quorums for plain requests, as far as `usable` replicas can meet them.
 
-    A round that also waits for these sees its callers' `local` writes, and their `local` reads see
-    its result. Paxos does not need them, so a region without a majority never stops a round.
+    They are those of the keyspace's level and of `levels`. A round that also waits for them sees
+    all `local` writes, and `local` reads see its result. Paxos does not need them, so a region
+    without a majority never stops a round.
     """
     found = [
         quorum
-        for scope in dict.fromkeys(filter(None, scopes))
-        for quorum in write_quorums(topology, partition, keyspace, scope._replace(needed=0))
+        for level in dict.fromkeys((None, *levels))
+        for region in topology.regions
+        for quorum in write_quorums(topology, partition, keyspace, Scope(region.name, level))
     ]
     return tuple([each for each in dict.fromkeys(found) if each.count(usable) >= each.needed])
 

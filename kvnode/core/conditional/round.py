@@ -71,7 +71,7 @@ class Round:
     quorums: tuple[Quorum, ...] = ()
     """The quorums for ACCEPT. The first is the quorum for PREPARE."""
     regional: tuple[Quorum, ...] = ()
-    """The further quorums that the current phase waits for (`callers_quorums`)."""
+    """The further quorums that the current phase waits for (`plain_quorums`)."""
     excused: tuple[NodeNumber, ...] = ()
     """The replicas that have failed this batch, and on which `regional` must not depend."""
     pending: dict[NodeNumber, None] = field(default_factory=dict)

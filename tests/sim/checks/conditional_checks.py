@@ -121,10 +121,12 @@ class ConditionalChecks:
         is_small = any(r + w <= n or 2 * w <= n for n, r, w, _ in cluster.numbers_of(key))
         # A plain get takes part in no round, so an outdated replica can answer it without a vote.
         is_outdated = is_plain and self.steps.has_outdated_replica(key)
+        # Only a fault can make a round leave out the region that acknowledged a `local` write.
+        may_miss_region = is_plain or (is_mixed(key) and self.has_faults)
         if (
             self.steps.may_go_back(key, granted)
             or (Excuse.UNDETECTED_ROLLBACK in granted and is_outdated)
-            or (cluster.watch.levels.has_local_calls(key) and (is_plain or is_mixed(key)))
+            or (cluster.watch.levels.has_local_calls(key) and may_miss_region)
             or (Excuse.SMALL_QUORUMS in granted and is_small and (is_plain or is_mixed(key)))
             or (Excuse.MIXED_WRITES in granted and self._has_disturbing_write(key, since_us))
         ):

@@ -109,25 +109,26 @@ def start_call(cluster, scope, *arguments, **fields):
 @pytest.mark.parametrize(
     ("replicas", "region", "slow"), [(None, "us", (5, 6)), (THREE, "ap", (7,))]
 )
-class TestCallerOutsideTheHomeRegion:
-    def test_a_put_if_ends_only_when_a_local_get_finds_it(self, replicas, region, slow):
+class TestRequestsOutsideTheHomeRegion:
+    @pytest.mark.parametrize("is_own", [True, False], ids=["own call", "call from the home region"])
+    def test_a_put_if_ends_only_when_a_local_get_finds_it(self, replicas, region, slow, is_own):
         cluster = cluster_of(replicas)
         cluster.hold(lambda _, to, message: to in slow and isinstance(message, ReplicaWrite))
-        write = start_call(cluster, Scope(region), Action.PUT, Condition.ABSENT, value=b"v")
+        caller = Scope(region) if is_own else EU
+        write = start_call(cluster, caller, Action.PUT, Condition.ABSENT, value=b"v")
         assert write.id not in cluster.results
         cluster.release()
         assert result_of(cluster, write).verdict is Verdict.WON
         assert cluster.get(KEY, scope=Scope(region), to=slow[0]).value == b"v"
 
-    def test_a_conditional_call_sees_a_local_put(self, replicas, region, slow):
-        cluster = cluster_of(replicas)
+    @pytest.mark.parametrize("is_own", [True, False], ids=["own call", "call from the home region"])
+    def test_a_conditional_call_sees_a_local_put(self, replicas, region, slow, is_own):
+        cluster, caller = cluster_of(replicas), Scope(region) if is_own else EU
         for value in (b"with a new ballot", b"with the same ballot"):
             cluster.drops = lambda _, to, __: to not in slow
             cluster.put(KEY, value, scope=Scope(region), to=slow[0])
             cluster.drops = nothing
-            assert (
-                result_of(cluster, start_call(cluster, Scope(region), Action.READ)).value == value
-            )
+            assert result_of(cluster, start_call(cluster, caller, Action.READ)).value == value
 
     @pytest.mark.parametrize("fault", ["down", "wiped", "stalled"])
     def test_a_global_majority_suffices_if_the_region_fails(self, replicas, region, slow, fault):
