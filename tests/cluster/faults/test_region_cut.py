@@ -22,6 +22,7 @@ WORKERS = ("eu0", "eu1", "us0", "us1")
 SHARED = [f"shared{at}" for at in range(5)]
 FILMS = {region: random.Random(region).randbytes(1_100_000) for region in REGIONS}
 ROUND_S = 0.25
+KILL_ROUNDS = 30
 PATIENCE_S = 120
 
 
@@ -63,6 +64,26 @@ def work(cluster, name, done, seconds):
     return done
 
 
+def kill_under_load(cluster, pool, node):
+    """Kill a node of `us` while that region's writes are in flight.
+
+    Redis commands are left out, because their outcome is unknown if their node dies.
+    """
+
+    def write(name):
+        with cluster.client(region="us", timeout=60) as db:
+            for at in range(KILL_ROUNDS):
+                if name == WORKERS[0] and at == KILL_ROUNDS // 2:
+                    cluster.kill(node)
+                db.put(f"load:{name}:{at}", b"v")
+                db.incr("writes")
+                db.delete(f"load:{name}:{at}")
+                assert db.get(f"load:{name}:{at}") is None
+
+    for job in [pool.submit(write, name) for name in WORKERS]:
+        job.result()
+
+
 def check_contents(space, rounds):
     last = sorted(f"{name}:{done}".encode() for name, done in rounds.items())
     total = b"%d" % sum(rounds.values())
@@ -70,6 +91,8 @@ def check_contents(space, rounds):
     assert all(row.expires_ms for row in space.rows(prefix="key:"))
     until(lambda: not any(space.get_many([f"brief:{name}" for name in WORKERS])), what="expiry")
     assert space.get("visits") == total
+    assert space.get("writes") == b"%d" % (len(WORKERS) * KILL_ROUNDS)
+    assert not list(space.keys(prefix="load:"))
     assert [key for key, _ in space.collection("room").items()] == last
     visits, members, ranking = space.run_commands(
         [("HGET", "hash", "visits"), ("SMEMBERS", "set"), ("ZRANGE", "ranking", 0, -1)]
@@ -95,8 +118,7 @@ def test_no_local_operation_fails_during_a_cut_and_the_regions_agree_afterwards(
         eu.wait_converged(PATIENCE_S)
         cluster.cut_region("us")
         rounds = serve(dict.fromkeys(WORKERS, 0))
-        # A Redis command whose node dies has an unknown outcome, so none is in flight now.
-        cluster.kill("n5")
+        kill_under_load(cluster, pool, "n5")
         rounds = serve(rounds)
         for region, film in FILMS.items():
             (tmp_path / region).mkdir()
