@@ -21,6 +21,7 @@ from kvnode.core.feed_calls import ChangesRequest, ChangesResult, ClientChanges
 from kvnode.core.messages import (
     ClientOps,
     DigestResult,
+    ErrorCode,
     Failure,
     NodeNumber,
     Result,
@@ -31,7 +32,7 @@ from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.codec import FORMAT
 from kvnode.runtime.clients.pipeline import ClientStream
 from kvnode.runtime.clients.service import ClientService
-from kvnode.runtime.clients.validation import Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 from tests.sim.checks.history import Level
 from tests.sim.checks.story import Broken
@@ -192,7 +193,13 @@ class Front:
         if self.is_over or self.is_closed:
             return
         sent = kv_pb2.ListRequest.FromString(data)
-        request = list_of(self.service.validator, sent, _PAGE_MS)
+        try:
+            request = list_of(self.service.validator, sent, _PAGE_MS)
+        except InvalidOperation as rejection:
+            if rejection.code is not ErrorCode.UNAVAILABLE:
+                raise
+            then(None)  # The client's region has been removed.
+            return
         level = self.world.watch.levels.begin(request.span.start, sent.consistency, sent.region)
         session = self.service._open_session()
         self._pages[session] = (request, self.world.now_us, level, then)
