@@ -6,6 +6,8 @@ whole list (kvnode.redis.typed.lists.passes) corrects whatever another node has 
 Invariants:
 - Every item that the home knows of lies in one of the list's stretches.
 - An item that is being added or removed is in `in_flight`, is not counted, and is skipped by scans.
+- The length counts the items above `watermark`. An expiry takes no latch, so a command or a pass
+  can have read another watermark. It then invalidates the memory.
 - A scan's result is older than the changes that its `Watch` has recorded, so those take precedence.
 """
 
@@ -13,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -113,8 +116,11 @@ class ListMemory:
     newest: int = 0
     """The highest timestamp among the items and their positions."""
     length: int = 0
-    pushing: int = 0
-    """The number of items that pushes have given positions, and that are not yet counted."""
+    pushing: Counter[int] = field(default_factory=Counter)
+    """The number of items that pushes have given positions, and that are not yet counted.
+
+    They are kept apart by their command's watermark, because the list can expire during a push.
+    """
     stretches: Stretches = field(default_factory=Stretches)
     last_pushed: dict[bool, bytes] = field(default_factory=dict)
     """For each end, the last pushed name, as long as its stretch has no tombstone."""

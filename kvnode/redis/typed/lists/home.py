@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -50,7 +51,8 @@ class HomeList:
 
     def __init__(self, session: Session, key: bytes, memory: ListMemory, *, writes: bool) -> None:
         self.session, self.host, self.memory = session, session.host, memory
-        self.key = TypedKey(session, key, KeyType.LIST, writes=writes)
+        self._new_key = partial(TypedKey, session, key, KeyType.LIST, writes=writes)
+        self.key = self._new_key()
 
     # ---- opening ---------------------------------------------------------------------------
 
@@ -67,8 +69,21 @@ class HomeList:
         Raises:
             CommandError: The key has another type, or a read failed.
         """
+        results = yield from self.key.open_with(reads)
+        if not self._is_outdated:
+            yield from self._update_memory(is_probe)
+        if self._is_outdated:  # The list has expired since the command began.
+            self.key = self._new_key()
+            results = yield from self.key.open_with(reads)
+            yield from self._update_memory(is_probe)
+        return results
+
+    @property
+    def _is_outdated(self) -> bool:
+        return self.key.watermark < self.memory.watermark
+
+    def _update_memory(self, is_probe: bool) -> Steps[None]:
         key, memory = self.key, self.memory
-        results = yield from key.open_with(reads)
         self._check_watermark()
         is_foreign = key.header.created > memory.created
         if is_foreign and not passes.has_just_had_long_pass(memory, key.now_ms):
@@ -81,7 +96,11 @@ class HomeList:
             passes.start_pass(self.session, key.key, memory)
             if should_wait:
                 yield from self._await_pass()
-        return results
+
+    def after_change(self) -> None:
+        """Have the list counted again if it has expired or was deleted during this command."""
+        if self.key.watermark != self.memory.watermark:
+            self.memory.invalidate()
 
     def require_counted(self) -> None:
         """Raise CommandError unless the memory covers the whole list."""
@@ -179,14 +198,15 @@ class HomeList:
         """
         memory, stamps, random = self.memory, self.new_stamps(len(items)), self.host.random
         # Concurrent pushes can end in any order, so the length is fixed with the positions.
-        memory.pushing += len(items)
-        length, done = memory.length + memory.pushing, 0
+        watermark, done = self.key.watermark, 0
+        memory.pushing[watermark] += len(items)
+        length = memory.length + memory.pushing[watermark]
         try:
             while some := stamps[done : done + REQUESTS_PER_STEP]:
                 names = [list_entries.position(stamp, is_right, random) for stamp in some]
                 named = dict(zip(names, items[done : done + len(some)], strict=True))
                 yield from self.add(named, is_pushed=True)
-                memory.pushing -= len(some)
+                memory.pushing[watermark] -= len(some)
                 done += len(some)
         except CommandError as error:
             if not done:
@@ -194,7 +214,9 @@ class HomeList:
             text = f"only the first {done:,} items are confirmed: {error}"
             raise CommandError(text, "UNCERTAIN") from None
         finally:
-            memory.pushing -= len(items) - done
+            memory.pushing[watermark] -= len(items) - done
+            if not memory.pushing[watermark]:
+                del memory.pushing[watermark]
         return length
 
     def add(self, items: dict[bytes, bytes], *, is_pushed: bool = False) -> Steps[None]:
@@ -212,7 +234,7 @@ class HomeList:
     @contextmanager
     def adding(self, names: list[bytes], *, is_pushed: bool = False) -> Iterator[None]:
         """Count items once the block has written them, and wake the commands that wait for one."""
-        memory, stamp = self.memory, self.key.stamp
+        memory = self.memory
         for name in names:
             memory.begin_add(name)
         try:
@@ -224,7 +246,7 @@ class HomeList:
         for name in names:
             memory.end_as_item(name, is_pushed=is_pushed)
         memory.newest = max(memory.newest, self.key.stamp)
-        memory.is_suspect |= stamp <= memory.watermark  # The list was deleted meanwhile.
+        self.after_change()
         announce(self.session, self.key.key)
 
     def create(self) -> Steps[None]:

@@ -91,6 +91,9 @@ def _count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
     with memory.watch() as watch:
         began_ms, run_start = host.wall_ms(), None
         page = yield from key.open_page(_ALL, PAGE_ITEMS)
+        if invalidations == memory.invalidations and key.watermark != memory.watermark:
+            memory.watermark = key.watermark
+            memory.invalidate()  # The watch may have recorded items that no longer count.
         while invalidations == memory.invalidations:
             items = items_among(session, memory, page.members, watch)
             run_start = _cover(memory, items, run_start)
@@ -99,7 +102,6 @@ def _count(session: Session, name: bytes, memory: ListMemory) -> Steps[bool]:
             memory.has_found_item |= watch.count > 0
             if not page.cursor:
                 memory.length, memory.is_counted = max(0, watch.count), True
-                memory.watermark = key.watermark
                 return True
             if why := host.why_closed():
                 raise CommandError(why, "TRYAGAIN")

@@ -46,7 +46,11 @@ def _on_list(
                 if needs_count:
                     yield from claims.resolve_claims(home)
                     home.require_counted()
-                return (yield from body(home, arguments))
+                try:
+                    return (yield from body(home, arguments))
+                finally:
+                    if writes:
+                        home.after_change()
 
         return home_procedure(reads=not writes, repeatable=repeatable)(procedure)
 

@@ -18,10 +18,10 @@ from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import claims, passes, procedures, takers
 from kvnode.redis.values.headers import member_scan, retire_if_empty
-from kvnode.runtime.clients.requests import ScanRequest
+from kvnode.runtime.clients.requests import ScanRequest, Write
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.clients.resp import Error, packed
-from tests.unit.redis.builders import certificate, on_a_node
+from tests.unit.redis.builders import certificate, lose_latches, on_a_node
 from tests.unit.runtime.builders import ALONE, until
 
 HOUR_MS = 3_600_000
@@ -394,6 +394,80 @@ async def test_the_memory_follows_deletes_expiries_and_flushes(site, no_passes):
     assert await redis.pipeline("EXPIRE k 900", "LPOP k", "RPUSH k b", "TTL k") == [
         1, b"a", 1, -1,
     ]  # fmt: skip
+
+
+async def expiring_list(site):
+    """Create the list k with one item, and return a function that lets it expire."""
+    host, now_ms = site.redis.host, site.redis.host.wall_ms
+    await site.connect().pipeline("RPUSH k old", "PEXPIRE k 2000")
+    began_ms = now_ms()
+    host.wall_ms = lambda: began_ms
+
+    def expire():
+        host.wall_ms = lambda: now_ms() + 2_500
+
+    return expire
+
+
+async def stall(site, command, is_stalled):
+    """Start a command and hold back one of its steps. Return a function that lets it end."""
+    executor, held = site.clients.executor, []
+    start = executor.start
+
+    def hold(requests, *arguments):
+        if not any(map(is_stalled, requests)):
+            return start(requests, *arguments)
+        executor.start = start
+        return held.append((requests, *arguments))
+
+    executor.start = hold
+    reply = asyncio.ensure_future(site.connect().pipeline(command))
+    await until(lambda: held)
+
+    async def resume():
+        start(*held[0])
+        return (await reply)[0]
+
+    return resume
+
+
+async def test_a_push_that_expires_with_its_list_does_not_count_in_the_next_one(site, no_passes):
+    redis, expire = site.connect(), await expiring_list(site)
+    resume = await stall(site, "RPUSH k doomed", lambda each: type(each) is Write)
+    expire()
+    assert await redis("RPUSH", "k", "a") == 1
+    assert await resume() == 2
+    assert await redis.pipeline("LLEN k", "LTRIM k -1 -1", "LRANGE k 0 -1") == [1, b"OK", [b"a"]]
+
+
+async def test_a_push_that_reaches_its_list_after_a_later_one_joins_the_new_list(site, no_passes):
+    redis, expire = site.connect(), await expiring_list(site)
+    resume = await stall(site, "RPUSH k b", lambda each: True)
+    expire()
+    assert await redis("RPUSH", "k", "a") == 1
+    assert await resume() == 2
+    assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [2, [b"a", b"b"]]
+
+
+async def test_a_pop_from_an_expired_list_does_not_shorten_the_next(site, no_passes, monkeypatch):
+    lose_latches(monkeypatch)
+    redis, expire = site.connect(), await expiring_list(site)
+    resume = await stall(site, "LPOP k", lambda each: type(each) is ScanRequest)
+    expire()
+    assert await redis("RPUSH", "k", "a") == 1
+    assert await resume() == b"old"
+    assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [1, [b"a"]]
+
+
+async def test_a_pass_that_is_the_first_to_see_an_expiry_counts_no_expired_push(site, no_passes):
+    redis, expire = site.connect(), await expiring_list(site)
+    resume_push = await stall(site, "RPUSH k doomed", lambda each: type(each) is Write)
+    expire()
+    with site.redis.host.lists.use("default", b"k") as memory:
+        passes.start_pass(session_of(site), b"k", memory)
+        await memory.passing.wait()
+    assert await resume_push() == 2
+    assert await redis("LLEN", "k") == 0
 
 
 @pytest.mark.slow
