@@ -28,9 +28,9 @@ def _order_of_amount(arguments: list[bytes]) -> Order:
     "INCR", 2, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.ADD,
     availability=Availability.COUNTER,
     differences="Values such as `+1` and `007` count as integers. An increment that overflows 64 "
-    "bits is applied and then undone, so concurrent commands, also those of the same pipeline, "
-    "can see it and fail too. A counter without a TTL gets its keyspace's default TTL, if there "
-    "is one.",
+    "bits is applied and then undone. Native reads can see it, and concurrent increments can "
+    "fail too if they are pipelined or not isolated. A counter without a TTL gets its keyspace's "
+    "default TTL, if there is one.",
 )  # fmt: skip
 def incr(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add 1 to a counter, and return its new value."""

@@ -127,9 +127,9 @@ def hsetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "HINCRBY", 4, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.MEMBERS, members=slice(2, 3),
     availability=Availability.COUNTER,
-    differences="The field is a counter, as with INCRBY: no increment is lost, but the reply is "
-    "not a unique id. If one side of a partition deletes the hash or sets the field, that can "
-    "also cancel the other side's later increments of the field.",
+    differences="The field is a counter, as with INCRBY: no increment is lost, but without "
+    "isolation the reply is not a unique id. If one side of a partition deletes the hash or sets "
+    "the field, that can also cancel the other side's later increments of the field.",
 )  # fmt: skip
 def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add an integer to a field of a hash, and return the field's new value."""

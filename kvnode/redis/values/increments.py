@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
+from kvnode.core.latches.table import EXCLUSIVE
 from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.core.writes.increment import Increment
 from kvnode.redis.procedures.steps import Steps, error_of, execute
 from kvnode.redis.protocol.arguments import INT64_MAX, INT64_MIN, NOT_AN_INTEGER, integer
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.latching import widen_latches
 from kvnode.redis.values.rewrites import Target
 from kvnode.runtime.clients.requests import Read, Write, WriteResult
 from kvproto.counter_writers import TOTAL_MAX
 from kvproto.expiry import NEVER
+from kvproto.token import token
 
 FIELD_IS_NO_INTEGER: Final = "hash value is not an integer"
 _OVERFLOW = "increment or decrement would overflow"
+
+
+class _OutOfRange(CommandError):
+    """An increment was undone, because the counter was outside the range before or after it."""
 
 
 def add(session: Session, target: Target, amount: int) -> Steps[int]:
@@ -25,8 +33,17 @@ def add(session: Session, target: Target, amount: int) -> Steps[int]:
     Raises:
         CommandError: The value is no integer, the sum would overflow, or the write failed.
     """
-    if abs(amount) > TOTAL_MAX:
-        return (yield from _add_in_steps(session, target, amount))
+    if abs(amount) <= TOTAL_MAX:
+        with suppress(_OutOfRange):
+            return (yield from _add_once(session, target, amount))
+        if not target.member:  # The cause may be another command's increment, which shares the key.
+            exclusive = {token(session.keyspace, target.key): EXCLUSIVE}
+            yield from widen_latches(session, session.keyspace, exclusive)
+    return (yield from _add_checked(session, target, amount))
+
+
+def _add_once(session: Session, target: Target, amount: int) -> Steps[int]:
+    """Add an amount that fits into one increment, and undo that if it has left the range."""
     result: WriteResult | Failure
     (result,) = yield [_increment(session, target, amount)]
     if isinstance(result, Failure):
@@ -42,7 +59,7 @@ def add(session: Session, target: Target, amount: int) -> Steps[int]:
     if isinstance(result, Failure):
         text = f"the counter has left the 64-bit range, and undoing that failed: {result.message}"
         raise CommandError(text, "UNCERTAIN")
-    raise CommandError(_OVERFLOW if was_in_range else _no_integer(target))
+    raise _OutOfRange(_OVERFLOW if was_in_range else _no_integer(target))
 
 
 def require_room(number: int, amount: int) -> None:
@@ -57,14 +74,14 @@ def _increment(session: Session, target: Target, amount: int) -> Write:
     return Write(session.keyspace, target.key, Increment(b"%d" % amount))
 
 
-def _add_in_steps(session: Session, target: Target, amount: int) -> Steps[int]:
-    """Add an amount that is too large for one increment."""
-    require_room((yield from _read_integer(session, target)), amount)
-    left, number = amount, 0
+def _add_checked(session: Session, target: Target, amount: int) -> Steps[int]:
+    """Check the sum first, and then add any amount, in several increments if it is large."""
+    number, left = (yield from _read_integer(session, target)), amount
+    require_room(number, amount)
     while left:
         step = max(-TOTAL_MAX, min(left, TOTAL_MAX))
         try:
-            number = yield from add(session, target, step)
+            number = yield from _add_once(session, target, step)
         except CommandError as error:
             if left == amount:
                 raise

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from kvnode.core.ring.topology import Keyspace
@@ -120,6 +122,14 @@ async def test_commands_reply_as_redis_does(site, name, was_a_counter):
     if was_a_counter:
         await check(redis, [("INCRBY k 7", 7), ("DEL k", 1)])
     await check(redis, SCRIPTS[name])
+
+
+async def test_an_increment_that_overflows_does_not_fail_concurrent_ones(site):
+    await site.connect()("INCRBY", "k", MAX - 1_000)
+    amounts = [1, 2_000, 1, 1, 1]
+    replies = await asyncio.gather(*[site.connect()("INCRBY", "k", each) for each in amounts])
+    assert replies.pop(1) == OVERFLOW
+    assert set(replies) == set(range(MAX - 999, MAX - 995))
 
 
 @pytest.mark.site(topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1, ttl_s=100_000)]))
