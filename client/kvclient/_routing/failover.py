@@ -4,8 +4,8 @@ The decision rests on the nodes' status reports, and not on failed operations, w
 causes: a session that needs a version from another region, or a `global` call during a cut.
 
 Invariants:
-- The client leaves a region only after it was lost in every report for `failover_ms`, and only for
-  a region that is not lost.
+- The client leaves a region that it has used only after it was lost in every report for
+  `failover_ms`, and only for a region that is not lost.
 - Otherwise it returns only after its own region was healthy in every report for `failback_ms`, and
   has caught up with the region in use. A region that comes and goes therefore causes one move.
 """
@@ -58,12 +58,22 @@ class RegionHealth(NamedTuple):
 
 
 class Failover:
-    """The failover policy of one client. `regions` lists its own and then the alternatives."""
+    """The failover policy of one client.
 
-    def __init__(self, regions: Sequence[str], bounds: Bounds) -> None:
+    Args:
+        regions: The client's own region, and then the alternatives.
+        bounds: The times after which the client moves.
+        has_reached_own: Whether a node of its own region has responded. If not, and the first check
+            finds that region lost, the client moves at once, because it has used no region yet.
+    """
+
+    def __init__(
+        self, regions: Sequence[str], bounds: Bounds, *, has_reached_own: bool = True
+    ) -> None:
         self.regions = tuple(dict.fromkeys(regions))
         self._bounds = bounds
-        self._lost_since = self._healthy_since = math.inf
+        self._lost_since = math.inf if has_reached_own else -math.inf
+        self._healthy_since = math.inf
 
     def regions_to_check(self, current: str, *, has_failures: bool) -> tuple[str, ...]:
         """Return the regions whose health `next_region` needs now; none while all is well."""

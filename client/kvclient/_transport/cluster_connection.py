@@ -142,7 +142,8 @@ class ClusterConnection:
         known = topology_of(topology)
         of_seeds = await self._seed_regions(known, {address: status.node}, deadline)
         self._regions = self._regions._replace(region=own_region(self._regions, known, of_seeds))
-        self.engine.router.move_to(self._regions.region)
+        self.engine.router.move_to(own := self._regions.region)
+        is_seed_near = any(x.id == status.node and x.region == own for x in known.members)
         # The seed does not trust its own clock, so get the time from another node.
         if not status.hlc:
             others = [each.address for each in topology.members if each.address != address]
@@ -160,7 +161,8 @@ class ClusterConnection:
                     ", ".join(unknown),
                     extra={"regions": unknown},
                 )
-            self._spawn(self.monitor.run(Failover((self._regions.region, *failover), self.bounds)))
+            policy = Failover((own, *failover), self.bounds, has_reached_own=is_seed_near)
+            self._spawn(self.monitor.run(policy))
         for stream in self._streams.values():
             if stream.connection.address == address:
                 stream.dial()

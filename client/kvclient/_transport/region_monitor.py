@@ -38,19 +38,21 @@ class RegionMonitor:
 
     async def run(self, failover: Failover) -> None:
         """Check the regions periodically until cancelled."""
-        router, loop = self._engine.router, asyncio.get_running_loop()
         while True:
+            if self._engine.router.is_multi_region:
+                await self._check(failover)
             await asyncio.sleep(self._bounds.failover_check_ms / 1000)
-            if not router.is_multi_region:
-                continue
-            current = router.region
-            names = failover.regions_to_check(current, has_failures=self._saw_failures(loop.time()))
-            health = dict(zip(names, await asyncio.gather(*map(self._health, names)), strict=True))
-            chosen = failover.next_region(current, health, loop.time())
-            if chosen != current == router.region:
-                is_lost = current in health and health[current].is_lost
-                reason = f"{current} has no quorum" if is_lost else f"{chosen} has recovered"
-                self._move_to(chosen, reason)
+
+    async def _check(self, failover: Failover) -> None:
+        router, loop = self._engine.router, asyncio.get_running_loop()
+        current = router.region
+        names = failover.regions_to_check(current, has_failures=self._saw_failures(loop.time()))
+        health = dict(zip(names, await asyncio.gather(*map(self._health, names)), strict=True))
+        chosen = failover.next_region(current, health, loop.time())
+        if chosen != current == router.region:
+            is_lost = current in health and health[current].is_lost
+            reason = f"{current} has no quorum" if is_lost else f"{chosen} has recovered"
+            self._move_to(chosen, reason)
 
     def _saw_failures(self, now: float) -> bool:
         engine = self._engine

@@ -99,6 +99,17 @@ def test_a_client_fails_over_with_its_session_and_returns(cluster, caplog):
     assert [x.region for x in caplog.records if "region_changed" in x.message] == ["us", "eu"]
 
 
+@pytest.mark.parametrize(("is_down", "expected"), [(True, "us"), (False, "eu")])
+def test_a_new_client_fails_over_at_once_if_its_region_is_down(cluster, is_down, expected):
+    eu, us, _ = split(cluster)
+    if is_down:
+        eu.kill()
+    never = kvclient.Bounds(failover_ms=600_000, failover_check_ms=600_000, reset_ms=30_000)
+    with kvclient.Client(us.address, region="eu", failover=["us"], bounds=never, timeout=30) as db:
+        db.put("k", b"v")
+        assert db.region == expected
+
+
 @pytest.mark.slow
 def test_a_client_leaves_a_region_that_was_removed(cluster, caplog):
     eu, *others = split(cluster)
