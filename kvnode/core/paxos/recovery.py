@@ -310,7 +310,10 @@ def check_names(
             )
         if member.number in (here, *near):
             if name in in_lost_regions(changes, topology):
-                raise InvalidChange(f"{name} is reachable, so region {member.region} is not lost")
+                raise InvalidChange(
+                    f"{name} is reachable, so region {member.region} is not lost; if {name} has "
+                    "only just stopped, try again in a few seconds"
+                )
             raise InvalidChange(
                 f"{name} is reachable, so it is not lost; leave it out, even if its disk was lost"
             )

@@ -212,12 +212,16 @@ class Operations:
 
     def naming_down(self, message: str, nodes: Iterable[NodeNumber]) -> str:
         """Append the names of the nodes that are down to an error message."""
-        members = filter(None, map(self._replica.topology.by_number, sorted(nodes)))
+        topology = self._replica.topology
+        members = filter(None, map(topology.by_number, sorted(nodes)))
         names = [member.id for member in members]
         # The message of a forwarded write already names the nodes.
         if not names or message.endswith(" down"):
             return message
-        return f"{message}; {listed(names)} {'is' if len(names) == 1 else 'are'} down"
+        # The caller may be on the other side of a cut, where those nodes are up.
+        region = topology.region_of.get(self._replica.number) if topology.is_multi_region else None
+        view = f"as seen from region {region}, " if region else ""
+        return f"{message}; {view}{listed(names)} {'is' if len(names) == 1 else 'are'} down"
 
     # ---- the topology --------------------------------------------------------------------
 

@@ -118,9 +118,10 @@ class Validator:
             )
         scope = _new(Scope, (region or self.region, _LEVELS[consistency], needed))
         known = topology.region_of.values()
-        if region and region not in known and not {*scope.regions} <= {*known}:
+        if region and region not in known and (missing := {*scope.regions} - {*known}):
             # The client may retry, because either its topology or this node's may be outdated.
-            raise InvalidOperation(f"region {region[:64]!r} has no nodes", ErrorCode.UNAVAILABLE)
+            text = f"region {min(missing)[:64]!r} has no nodes"
+            raise InvalidOperation(text, ErrorCode.UNAVAILABLE)
         if (consistency or needed) and topology.is_multi_region:
             _check_level(topology, keyspace, scope)
         return scope

@@ -211,6 +211,13 @@ def test_a_read_that_fails_before_a_cut_is_noticed_names_the_region():
     assert cluster.results[get.id].message.endswith("replicas in region us did not respond")
 
 
+def test_an_error_during_a_cut_says_which_region_considers_the_nodes_down():
+    cluster = cluster_of()
+    cluster.cut("us")
+    failure = cluster.get(KEY, scope=Scope("eu", Consistency.GLOBAL), to=4)
+    assert failure.message.endswith("as seen from region us, n1, n2 and n3 are down")
+
+
 def test_a_cursor_keeps_its_region_when_its_consumer_moves():
     cluster = cluster_of(feed_s=60)
     consumer = Consumer(cluster, region="eu")

@@ -434,6 +434,7 @@ def test_forwarding_keeps_the_level_region_and_w_of_each_write():
     [
         ("all", "eu", 0, "newest", "must be local, global or each, got 'all'"),
         ("", "moon", 0, "newest", "region 'moon' has no nodes"),
+        ("", "moon,eu", 0, "newest", "region 'moon' has no nodes"),
         ("each", "eu", 2, "newest", "omit r and w"),
         ("local", "eu", 4, "newest", "must be 1 to 3 in region eu, got 4"),
         ("local", "eu", 0, "majority", "requires resolve = newest or siblings"),
