@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import kvclient
 from bench import cluster
-from bench.peers.processes import free_ports, is_listening, processes, program
+from bench.peers.processes import is_listening, processes, program
 from bench.target import Wanted
 from kvnode.bench.keys import zipfian
 
@@ -136,8 +136,8 @@ def redis_store(server: str, resident: int, parent: Path | None) -> Iterator[Sto
         room = (resident - db.dbsize()) * len(_VALUE)
         db.config_set("maxmemory", db.info("memory")["used_memory"] + room)
 
-    (port,) = free_ports(1)
     with processes("redis", parent) as running:
+        (port,) = running.ports(1)
         command = [server, "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
         running.start("redis", [*command, "--maxmemory-policy", "allkeys-lru"])
         running.wait("Redis to listen", lambda: is_listening("127.0.0.1", port))

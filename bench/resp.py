@@ -22,7 +22,7 @@ import kvclient
 from bench import cluster
 from bench.driver import in_turn
 from bench.own import number, output
-from bench.peers.processes import free_ports, is_listening, processes, program
+from bench.peers.processes import is_listening, processes, program
 from bench.target import Wanted
 from kvnode.bench.store import TIMEOUT_S
 
@@ -53,8 +53,8 @@ class Load(NamedTuple):
 def _replicated_redis(parent: Path | None) -> Iterator[str]:
     """Run a primary and two replicas, and return the primary's address."""
     server, cli = program("redis-server", "redis-server"), program("redis-cli", "redis-tools")
-    ports = [str(port) for port in free_ports(3)]
     with processes("redis", parent) as running:
+        ports = [str(port) for port in running.ports(3)]
         for place, port in enumerate(ports):
             (running.folder / port).mkdir()
             command = [server, "--port", port, "--bind", "127.0.0.1", "--dir", port, "--save", ""]

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from bench.peers import hop
 from bench.peers.adapter import Peer
-from bench.peers.processes import free_ports, is_listening, processes
+from bench.peers.processes import is_listening, processes
 from bench.target import Target, Wanted
 from kvnode.bench.store import Options
 
@@ -28,8 +28,8 @@ _HOP = (sys.executable, "-P", str(Path(hop.__file__).resolve()))
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
     """Run a coordinator and two replicas, or raise BenchError."""
-    coordinator, *replicas = free_ports(3)
     with processes("chain", wanted.parent) as running:
+        coordinator, *replicas = running.ports(3)
         running.start_each("replica", [[*_HOP, str(port)] for port in replicas])
         running.wait("the replicas", lambda: all(is_listening(hop.HOST, p) for p in replicas))
         running.start("coordinator", [*_HOP, *map(str, (coordinator, *replicas))])

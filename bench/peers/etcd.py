@@ -16,7 +16,7 @@ import aetcd
 import grpc
 
 from bench.peers.adapter import Peer, Versioned
-from bench.peers.processes import Processes, free_ports, processes, program
+from bench.peers.processes import Processes, processes, program
 from bench.target import Target, Wanted
 from kvnode.bench.store import TIMEOUT_S, Options
 
@@ -28,9 +28,8 @@ _QUOTA_BYTES = 8 << 30
 def started(wanted: Wanted) -> Iterator[Target]:
     """Run a three-member cluster, or raise BenchError. `wanted.is_synced` has no effect."""
     server = program("etcd", "etcd-server")
-    ports = free_ports(2 * MEMBERS)
-    clients, peers = ports[:MEMBERS], ports[MEMBERS:]
     with processes("etcd", wanted.parent) as running:
+        clients, peers = running.ports(MEMBERS), running.ports(MEMBERS)
         commands = ([server, *_flags(number, clients, peers)] for number in range(MEMBERS))
         running.start_each("etcd", commands)
         running.wait("etcd to elect a leader", lambda: _leader(clients) is not None)

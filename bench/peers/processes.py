@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.target import BenchError
+from kvclient.testing.ports import Ports
 
 READY_TIMEOUT_S = 300.0
 _STOP_TIMEOUT_S = 15.0
@@ -33,6 +34,12 @@ class Processes:
         self.folder = folder
         self.pids: dict[str, int] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._reserved: list[Ports] = []
+
+    def ports(self, count: int) -> tuple[int, ...]:
+        """Reserve ports until `stop`. The kernel does not give them to outgoing connections."""
+        self._reserved.append(Ports(count))
+        return self._reserved[-1].numbers
 
     def start(
         self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
@@ -84,6 +91,8 @@ class Processes:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+        for ports in self._reserved:
+            ports.close()
 
     def _log(self, name: str) -> Path:
         return self.folder / f"{name}.log"
@@ -117,13 +126,6 @@ def cache(name: str) -> Path:
     folder = caches / "kvnode-bench" / name
     folder.mkdir(parents=True, exist_ok=True)
     return folder
-
-
-def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
-    """Return ports that are currently free."""
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server((host, 0))) for _ in range(count)]
-        return [probe.getsockname()[1] for probe in probes]
 
 
 def is_listening(host: str, port: int) -> bool:

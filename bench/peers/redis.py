@@ -23,13 +23,12 @@ from redis.asyncio.cluster import ClusterNode
 from redis.exceptions import RedisError
 
 from bench.peers.adapter import Peer
-from bench.peers.processes import Processes, free_ports, is_listening, processes, program
+from bench.peers.processes import Processes, is_listening, processes, program
 from bench.target import BenchError, Target, Wanted
 from kvnode.bench.store import TIMEOUT_S, Options
 
 MACHINES = 3
 _SLOTS = 16384
-_BUS_OFFSET = 10_000
 _NODE_TIMEOUT_MS = 5000
 """The value from the Redis Cluster tutorial. With the default of 15 s, a failover took 23 s."""
 _CONNECTIONS = 4096
@@ -45,17 +44,16 @@ class NotReplicated(Exception):
 def started(wanted: Wanted) -> Iterator[Target]:
     """Run three masters with two replicas each, or raise BenchError."""
     server = program("redis-server", "redis-server")
-    ports = _ports(MACHINES * MACHINES)
-    masters = ports[:MACHINES]
     durable = ("--appendonly", "yes", "--appendfsync", "always") if wanted.is_synced else ()
     with processes("redis", wanted.parent) as running:
-        for place, port in enumerate(ports):
-            _start(running, server, place, port, durable)
+        ports, buses = running.ports(MACHINES * MACHINES), running.ports(MACHINES * MACHINES)
+        for place, (port, bus) in enumerate(zip(ports, buses, strict=True)):
+            _start(running, server, place, port, ("--cluster-port", str(bus), *durable))
         running.wait("redis to listen", lambda: all(is_listening("127.0.0.1", p) for p in ports))
-        _join(running, ports)
+        _join(running, ports, buses)
         yield Target(
             name="redis",
-            where=",".join(f"127.0.0.1:{port}" for port in masters),
+            where=",".join(f"127.0.0.1:{port}" for port in ports[:MACHINES]),
             pids=running.pids,
             adapter="bench.peers.redis:connect",
             options={"replicas": 1 if wanted.is_synced else 0},
@@ -72,14 +70,6 @@ def started(wanted: Wanted) -> Iterator[Target]:
                 ),
             ),
         )
-
-
-def _ports(count: int) -> list[int]:
-    """Return free ports that are low enough for the cluster bus port, which is 10,000 higher."""
-    found: list[int] = []
-    while len(found) < count:
-        found += [p for p in free_ports(count) if p + _BUS_OFFSET < 65_536 and p not in found]
-    return found[:count]
 
 
 def _start(running: Processes, server: str, place: int, port: int, more: Sequence[str]) -> None:
@@ -114,9 +104,9 @@ def _machine(running: Processes, machine: int) -> list[int]:
     return [pid for name, pid in running.pids.items() if name.startswith(f"redis{machine + 1}")]
 
 
-def _join(running: Processes, ports: Sequence[int]) -> None:
-    for port in ports[1:]:
-        _cli(ports[0], "CLUSTER", "MEET", "127.0.0.1", str(port))
+def _join(running: Processes, ports: Sequence[int], buses: Sequence[int]) -> None:
+    for port, bus in zip(ports[1:], buses[1:], strict=True):
+        _cli(ports[0], "CLUSTER", "MEET", "127.0.0.1", str(port), str(bus))
     for number, port in enumerate(ports[:MACHINES]):
         first, last = number * _SLOTS // MACHINES, (number + 1) * _SLOTS // MACHINES - 1
         _cli(port, "CLUSTER", "ADDSLOTSRANGE", str(first), str(last))

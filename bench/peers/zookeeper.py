@@ -20,7 +20,7 @@ from kazoo.exceptions import BadVersionError, KazooException, NodeExistsError, N
 from kazoo.handlers.threading import KazooTimeoutError
 
 from bench.peers.adapter import Peer
-from bench.peers.processes import Processes, free_ports, processes, program
+from bench.peers.processes import Processes, processes, program
 from bench.target import BenchError, Target, Wanted
 from kvnode.bench.store import TIMEOUT_S, Options
 
@@ -47,9 +47,9 @@ def started(wanted: Wanted) -> Iterator[Target]:
     java = program("java", "default-jre-headless")
     if not _JAR.exists():
         raise BenchError("zookeeper is not installed: apt-get install zookeeper")
-    ports = free_ports(3 * SERVERS)
-    clients = ports[:SERVERS]
     with processes("zookeeper", wanted.parent) as running:
+        ports = running.ports(3 * SERVERS)
+        clients = ports[:SERVERS]
         settings = (str(_configure(running.folder, number, ports)) for number in range(SERVERS))
         server = [java, f"-Xmx{_HEAP}", "-cp", str(_JAR), _MAIN]
         running.start_each("zookeeper", ([*server, each] for each in settings))
