@@ -89,7 +89,7 @@ FAMILY = Family(
         ),
         Difference(
             "INCR",
-            "also those of the same pipeline, can see it and fail too",
+            "concurrent increments can fail too if they are pipelined",
             Effect.DATA,
             _is_beside_an_overflow,
         ),
