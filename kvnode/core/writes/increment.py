@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT, EXPIRES_MS_MAX
 from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import is_member
-from kvnode.core.versions.dvvset import Dot, Record
-from kvnode.core.versions.record import EncodedChange, compiled
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, Record, covers_all
+from kvnode.core.versions.record import EncodedChange, compiled, decode_pairs, vector_of
 from kvnode.core.versions.types.counter import (
     CLOSED_ID,
     COUNTER,
@@ -146,6 +146,11 @@ class Increment(Operation):
         change = _count_encoded(
             write.key, stored, state, stamp, *dot, voter, CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
         )
+        if change is not None and write.seen is not NOTHING_SEEN:
+            # The client would get the record's context, which must cover what the client has seen.
+            vector = vector_of(change[0])
+            if not covers_all(decode_pairs(vector, 0, len(vector) // 16, 0), write.seen):
+                return None, b""
         return change, b"%d" % count.number()
 
     def outcome(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from kvnode.core.constants import WRITER_DOTS_MAX
-from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record, join, trim_context
+from kvnode.core.versions.dvvset import Context, Record, join, trim_context
 from kvnode.core.writes.operation import Change
 
 
@@ -14,7 +14,8 @@ def writer_context(seen: Context, change: Change, states: Sequence[Record]) -> C
     """Return a causal context that covers the write and the versions that the write superseded.
 
     The context never covers a surviving sibling, because the client's next write would then
-    supersede a value that the client has not seen.
+    supersede a value that the client has not seen. It also covers `seen`, which it replaces in the
+    client's session, because a write to a counter does not add `seen` to the record.
 
     Args:
         seen: The context that the client sent.
@@ -28,12 +29,12 @@ def writer_context(seen: Context, change: Change, states: Sequence[Record]) -> C
     own = frozenset(
         [old.dot for state in states for old in state.versions if old.write_id == version.write_id]
     )
+    context = with_latest_dots(seen, WRITER_DOTS_MAX)
     if all([old.dot for old in state.versions] == [version.dot] for state in states):
-        context = NOTHING_SEEN
         for state in states:
             context = join(state.context, context)
     else:
-        context = join(with_latest_dots(seen, WRITER_DOTS_MAX), Context({}, own))
+        context = join(context, Context({}, own))
     return trim_context(context, own)
 
 

@@ -22,6 +22,7 @@ from tests.unit.core.builders import record, version
 pytestmark = pytest.mark.slow
 
 DAY_MS = 86_400_000
+COUNTER = b"#c0"
 
 
 @pytest.mark.parametrize("number", range(scaled(2, soak=200)))
@@ -125,6 +126,22 @@ def test_session_that_moves_reads_its_own_write_or_fails():
     assert client.get(KEY).outcome != OK
     stage.heal()
     assert client.get(KEY).value == b"new"
+
+
+def test_session_that_moves_forgets_nothing_by_an_increment():
+    stage = RegionStage(1)
+    client, counts = stage.client(*stage.eu, *stage.us), []
+    stage.separate(stage.eu)
+    stage.client(*stage.eu).add(COUNTER, 1, then=lambda *result: counts.append(result[-1]))
+    stage.run(1)
+    assert client.get(COUNTER).value == b"1"
+    client.move_to("us")
+    client.add(COUNTER, 4, then=lambda *result: counts.append(result[-1]))
+    stage.run(1)
+    assert counts == [b"1", b"4"]
+    assert client.get(COUNTER).outcome != OK
+    stage.heal()
+    assert client.get(COUNTER).value == b"5"
 
 
 def test_local_write_in_flight_needs_every_region_once_its_own_is_leaving():

@@ -27,6 +27,10 @@ def test_context_covers_the_versions_superseded_on_other_replicas() -> None:
     assert returned(local, other) == context("a1", "b4", "c7")
 
 
+def test_context_covers_what_the_client_has_seen_and_the_replicas_have_not() -> None:
+    assert returned(record(MINE), seen=context("c2")) == context("a1", "c2")
+
+
 def test_context_excludes_a_surviving_sibling() -> None:
     assert returned(record(MINE, SIBLING), seen=context("c2")) == context("c2", single=("a1",))
 
