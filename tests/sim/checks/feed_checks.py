@@ -34,6 +34,10 @@ from tests.sim.world.keys import has_own_rules, header_of, is_conditional, is_mi
 
 FINAL_US = 40_000_000
 """The time within which a consumer must equal a store whose replicas are equal."""
+_FINAL_CROSSINGS = 600
+"""The further time for a link between regions: 100 pages of three round trips each. A consumer with
+a limit of 1 may need a page for every journal entry.
+"""
 _STEP_US = 200_000
 _ALWAYS_WRITING = ("HSET", "HINCRBY", "LPUSH", "RPUSH", "SET", "INCR")
 """The Redis commands that change a record whenever they succeed."""
@@ -271,7 +275,8 @@ class FeedView:
 
     def check_final(self, equal_us: int) -> None:
         """Run until the view equals the store, whose replicas have been equal since `equal_us`."""
-        world, end_us = self._world, self._world.now_us + FINAL_US
+        world = self._world
+        end_us = world.now_us + FINAL_US + _FINAL_CROSSINGS * world.distance_us
         while world.now_us < end_us and (
             self.caught_up_us < equal_us
             or any(self._find_difference(key, ALL) for key in self._known_keys())
