@@ -459,6 +459,20 @@ async def test_a_pop_from_an_expired_list_does_not_shorten_the_next(site, no_pas
     assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [1, [b"a"]]
 
 
+@pytest.mark.parametrize("command", ["LPOP k", "LREM k 1 old", "LTRIM k 1 -1", "RPOPLPUSH k to"])
+async def test_a_removal_does_not_revive_a_list_that_expires_meanwhile(
+    site, no_passes, monkeypatch, command
+):
+    lose_latches(monkeypatch)
+    redis, expire = site.connect(), await expiring_list(site)
+    await redis("RPUSH", "k", "a", "b")
+    resume = await stall(site, command, lambda each: type(each) is ScanRequest)
+    expire()
+    assert await redis("LLEN", "k") == 0
+    assert not isinstance(await resume(), Error)
+    assert await redis.pipeline("EXISTS k", "LRANGE k 0 -1") == [0, []]
+
+
 async def test_a_pass_that_is_the_first_to_see_an_expiry_counts_no_expired_push(site, no_passes):
     redis, expire = site.connect(), await expiring_list(site)
     resume_push = await stall(site, "RPUSH k doomed", lambda each: type(each) is Write)
