@@ -326,7 +326,10 @@ class Running:
             and incarnation.replica.proofs.is_proven(partition)
         }
         needs = world.watch.levels.needs(world.topology, key, level)
-        is_changing = self._keyspace_of(item).other or self._held_beside(item)
+        keyspace = self._keyspace_of(item)
+        if item.kind not in _BLIND and (level.name or keyspace.consistency) == "global":
+            needs.append((world.owners(key), keyspace.r))  # r exceeds w after a region was lost.
+        is_changing = keyspace.other or self._held_beside(item)
         return all(
             len(proven.intersection(row)) >= (max(needed, len(row)) if is_changing else needed)
             for row, needed in needs
