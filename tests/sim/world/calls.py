@@ -131,9 +131,10 @@ class Getting(Call):
         read.reset_us = client.lost_us.get(read.key, -1)
         client.cluster.watch.require(read.key, partial(self._check_session, result.watermark))
         read.value = result.value
-        read.values = frozenset((result.value, *self._sibling_values(result)))
+        siblings = dict(self._siblings(result))
+        read.values = frozenset((result.value, *siblings.values()))
         if client.cluster.keyspace_of(read.key).resolve is not Resolve.SIBLINGS:
-            read.hidden = hidden_by(result)
+            read.hidden = frozenset(dot for dot in siblings if siblings[dot] != result.value)
         if result.detail is not None and result.detail.HasField("explain"):
             read.repaired = tuple(int(node[1:]) for node in result.detail.explain.repaired)
         client.learn(read.key, read.context)
@@ -142,16 +143,17 @@ class Getting(Call):
         elif is_conditional(read.key):
             client.cluster.watch.conditional.on_plain_read(read)
 
-    def _sibling_values(self, result: Operation) -> Iterable[bytes | None]:
-        """Yield the value of each sibling that a read returned.
+    def _siblings(self, result: Operation) -> Iterable[tuple[Dot, bytes | None]]:
+        """Yield the dot and the value of each sibling that a read returned.
 
         A value that the response omitted because of its size is looked up by its write id.
         """
         for each in () if result.detail is None else result.detail.siblings:
+            dot = Dot(each.actor, each.counter)
             if each.left_out:
-                yield self._client.cluster.watch.writes_by_id[each.write_id].value
+                yield dot, self._client.cluster.watch.writes_by_id[each.write_id].value
             else:
-                yield None if each.tombstone else each.value
+                yield dot, None if each.tombstone else each.value
 
     def _check_agreed(self, result: Operation) -> None:
         """Assert that r replicas returned the same digest for a direct read."""
@@ -193,10 +195,3 @@ class Getting(Call):
         dots = [Dot(*entry) for entry in sorted(self._seen.vector.items())]
         missing = [dot for dot in (*dots, *sorted(self._seen.dots)) if not covers(shown, dot)]
         return all(each.has_seen(partition, dot) for each in clocks for dot in missing)
-
-
-def hidden_by(result: Operation) -> frozenset[Dot]:
-    """Return the dots of a read's siblings whose values differ from the returned value."""
-    siblings = () if result.detail is None else result.detail.siblings
-    values = {Dot(s.actor, s.counter): None if s.tombstone else s.value for s in siblings}
-    return frozenset(dot for dot, value in values.items() if value != result.value)
