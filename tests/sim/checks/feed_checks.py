@@ -33,10 +33,8 @@ from tests.sim.world.cluster import Cluster
 from tests.sim.world.keys import has_own_rules, header_of, is_conditional, is_mixed
 
 FINAL_US = 40_000_000
-"""The time within which a consumer must equal a store whose replicas are equal."""
-_FINAL_CROSSINGS = 600
-"""The further time for a link between regions: 100 pages of three round trips each. A consumer with
-a limit of 1 may need a page for every journal entry.
+"""The time within which a consumer must equal a store whose replicas are equal. It begins again
+while the consumer reads older journal entries, which on a slow link can take a page each.
 """
 _STEP_US = 200_000
 _ALWAYS_WRITING = ("HSET", "HINCRBY", "LPUSH", "RPUSH", "SET", "INCR")
@@ -275,18 +273,27 @@ class FeedView:
 
     def check_final(self, equal_us: int) -> None:
         """Run until the view equals the store, whose replicas have been equal since `equal_us`."""
-        world = self._world
-        end_us = world.now_us + FINAL_US + _FINAL_CROSSINGS * world.distance_us
+        world, end_us = self._world, self._world.now_us + FINAL_US
+        ends = {node: host.journal.end for node, host in world.hosts.items()}
+        least = self._unread(ends)
         while world.now_us < end_us and (
             self.caught_up_us < equal_us
             or any(self._find_difference(key, ALL) for key in self._known_keys())
         ):
             world.run(_STEP_US)
+            if (unread := self._unread(ends)) < least:
+                least, end_us = unread, world.now_us + FINAL_US
         if self.caught_up_us < equal_us:
             text = f"{self._name} does not catch up; its last failure is {self.last_failure}"
             world.watch.fail("15-equals-store", None, text)
         for key in self._known_keys():
             world.watch.require(key, partial(self._find_difference, key))
+
+    def _unread(self, ends: Mapping[NodeNumber, int]) -> int:
+        """Return the number of journal entries between the saved cursor and these positions."""
+        places = decode_cursor(self.request.cursor).places if self.request.cursor else {}
+        read = {node: place.position for node, place in places.items()}
+        return sum(max(0, end - read.get(node, 0)) for node, end in ends.items())
 
     def _known_keys(self) -> list[StorageKey]:
         """Return the keys whose state the consumer must know."""

@@ -101,7 +101,7 @@ class Cluster:
         self.limits = limits or Limits()
         self.keyspaces = tuple(keyspaces) or (keyspace or Keyspace(name="default", sloppy=False),)
         self.keyspace = self.keyspaces[0]
-        self._layout, self.distance_us = regions, distance_us
+        self._layout, self._distance_us = regions, distance_us
         self.regions: dict[NodeNumber, str] = {}
         """The region of every node that has ever been a member."""
         self.born = self.topology = _topology(nodes, self.keyspaces, regions)
@@ -325,7 +325,7 @@ class Cluster:
         self.regions |= {member.number: member.region for member in topology.members}
         for a, b in itertools.permutations(self.regions, 2):
             if self.regions[a] != self.regions[b]:
-                self.network.link(a, b).distance_us = self.distance_us
+                self.network.link(a, b).distance_us = self._distance_us
 
     def nodes_in(self, region: str) -> list[NodeNumber]:
         """Return the members of a region."""
