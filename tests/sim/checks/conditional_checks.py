@@ -216,8 +216,10 @@ class ConditionalChecks:
         ]
         if not any(lacking):
             return False
-        # Only the process that issued a dot can vouch for it once no other replica has seen it.
-        is_lost = set.intersection(*lacking) - {replica.actor for replica in replicas}
+        # Once no other replica has seen a dot, only the process that issued it can vouch for it,
+        # and only if its store has not been damaged.
+        intact = {each.actor for each in replicas if not cluster.hosts[each.number].has_lost_data}
+        is_lost = set.intersection(*lacking) - intact
         factors = {space.n for each in cluster.epochs.values() for space in each.keyspaces}
         return (Excuse.LOST_DOT in granted and bool(is_lost)) or (
             Excuse.MIXED_REPLICATION in granted and len(factors) > 1

@@ -102,7 +102,7 @@ class Host:
         self.is_on_copy = False
         """Whether the next incarnation is the first to run from a copy of the data directory."""
         self.has_lost_data = False
-        """Whether its store has ever been wiped, restored or opened with damage."""
+        """Whether its store has ever been wiped, restored or damaged."""
         self._paused_us = 0
         self._boots = 1
 
