@@ -91,9 +91,12 @@ class FormerReplica:
         others = (Partition(each) for each in range(topology.partitions) if each not in owned)
         copies = [partition for partition in others if self._is_held(partition)]
         self._copies = {partition: self._copies.get(partition, {}) for partition in copies}
-        for partition in [each for each in copies if self._is_empty(each)]:
-            # The partition has no records left; only its node clock remains to be dropped.
-            self._end(partition)
+        for partition in copies:
+            if self._is_empty(partition):
+                self._end(partition)  # Only the partition's node clock remains to be dropped.
+            elif self._is_known(partition, self._copies[partition]):
+                # The owners or the quorums have changed. Only a new exchange can end the handover.
+                self._copies[partition] = {}
 
     def wanted(self, owner: NodeNumber) -> list[Partition]:
         """Return the formerly owned partitions whose records this node has yet to hand over to

@@ -168,3 +168,17 @@ def test_former_replica_waits_for_the_write_quorum_of_every_keyspace() -> None:
     cluster.connect(A, B)
     run(cluster, 5)
     assert cluster[A].stored() == {}
+
+
+def test_former_replica_drops_its_data_if_a_later_change_makes_its_handovers_enough() -> None:
+    spaces = (Keyspace(name="default"), Keyspace(name="single", n=1, r=1, w=1))
+    cluster = before_transfer(A, B, C, D)
+    cluster.install(FILLING)
+    run(cluster, 5)
+    cluster.disconnect(A, D)
+    cluster.install(replace(AFTER, keyspaces=spaces))
+    run(cluster, 20)
+    assert cluster[A].stored()
+    cluster.install(replace(rows(5, (B, C, D)), keyspaces=spaces))
+    run(cluster, 20)
+    assert cluster[A].stored() == {}
