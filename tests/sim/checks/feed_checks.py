@@ -317,7 +317,8 @@ class FeedView:
         early = [at_ms for at_ms in expiries if 0 < at_ms - world.wall_ms <= ahead_ms]
         for now_ms in (*early, world.wall_ms):
             versions = visible(record, now_ms)
-            if versions and resolve is not Resolve.SIBLINGS:
+            # A snapshot leaves out a key that a get finds absent, even if it has older siblings.
+            if versions and (resolve is not Resolve.SIBLINGS or change is None):
                 how = {"owners": world.owners(key), "unanswered": 0, "resolve": resolve}
                 versions = [decide(record, now_ms=now_ms, **how).winner]
             stored = {one.value for one in versions if not one.is_absence(now_ms)}

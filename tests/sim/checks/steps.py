@@ -480,7 +480,9 @@ class Steps:
         w = self._cluster.keyspace_of(key).w
         if len(logs) >= w:
             self._write_outcomes.note_gone(version.write_id, WriteOutcomes.SETTLED)
-        if self._write_outcomes.is_gone(version.write_id) or self._was_replaced_unmet(key, version):
+        if self._write_outcomes.is_gone(version.write_id):
+            return
+        if self._was_replaced_unmet(key, version, new):
             return
         message = f"{brief_version(version)} vanishes from {where}: nothing there supersedes it"
         if logs:
@@ -488,10 +490,14 @@ class Steps:
             self._fail("1-logged-before-pruned", key, f"{message}, and {logged}")
         self._fail("1-nothing-vanishes", key, message)
 
-    def _was_replaced_unmet(self, key: StorageKey, version: Version) -> bool:
+    def _was_replaced_unmet(self, key: StorageKey, version: Version, new: Record) -> bool:
         """Return whether a version's successor was itself replaced before any store had both."""
         for heir in self._write_outcomes.written(key):
-            if self._write_outcomes.is_gone(heir) and self._was_shown(heir, version):
+            dots = self._write_outcomes.dots.get(heir, ())
+            is_gone = self._write_outcomes.is_gone(heir) or any(
+                covers(new.context, dot) for dot in dots
+            )
+            if is_gone and self._was_shown(heir, version):
                 self._write_outcomes.note_gone(version.write_id, heir)
                 return True
         return False
