@@ -117,9 +117,17 @@ class ChangeCalls:
                 pending.set_result(outcome)
 
         ends_at = Instant(now_us() + int(1e6 * left_s))
-        self._node.propose(Proposal(request.id, changes, ends_at, done, request.epoch))
+        proposal = Proposal(request.id, changes, ends_at, done, request.epoch)
+        self._node.propose(proposal)
         self._wake()
-        return await pending
+        try:
+            return await pending
+        except asyncio.CancelledError:
+            # The client may have another node's refusal, so the change must not be made later.
+            if not proposal.is_proposed:
+                proposal.ends_at = Instant(now_us())
+                self._wake()
+            raise
 
     async def _require_right(
         self, action: str, request: kv_pb2.ChangeTopologyRequest, context: Context

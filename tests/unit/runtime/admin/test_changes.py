@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from kvnode.core.features import PeerLevels
+from kvnode.core.messages import Outbox
 from kvnode.core.node import Node
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.paxos.proposer import Proposer
@@ -17,10 +18,11 @@ from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, DropKeyspace
 from kvnode.core.ring.membership import RemoveNode, SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.runtime.admin.changes import ChangeCalls
+from kvnode.runtime.clock import now_us
 from kvproto import kv_pb2
 from tests.support.fakes.grpc_context import Aborted, FakeContext
 from tests.unit.core.builders import topology
-from tests.unit.runtime.builders import node
+from tests.unit.runtime.builders import node, until
 
 ID = bytes(16)
 
@@ -197,3 +199,15 @@ def test_isolated_node_rejects_topology_changes() -> None:
     with pytest.raises(Aborted) as caught:
         Desk(apart="n1 is new").change(creates())
     assert caught.value.args == (grpc.StatusCode.UNAVAILABLE, "n1 is new")
+
+
+async def test_change_of_a_cancelled_call_is_given_up_if_it_was_not_proposed_yet() -> None:
+    served = node()
+    call = ChangeCalls(served, why_isolated=lambda: "", wake=lambda: None).unary()["ChangeTopology"]
+    request = kv_pb2.ChangeTopologyRequest(id=ID, changes=[creates()])
+    task = asyncio.ensure_future(call(request.SerializeToString(), FakeContext()))
+    await until(lambda: served.proposer._proposals)
+    task.cancel()
+    await asyncio.wait([task])
+    served.proposer.on_time(now_us(), Outbox())
+    assert not served.proposer._proposals
