@@ -267,7 +267,7 @@ class FeedView:
         if kept is not None and place.position < kept.trimmed:
             return True
         is_other = journal.id != place.journal_id or journal.end < place.position
-        # A new node that was added before its first start cannot tell that from a wiped store.
+        # A node that first starts after it was added must assume that its store was wiped.
         may_be_wiped = member >= world.born.next_number and world.topology.has_conditional_writes
         return is_other and (world.hosts[member].has_lost_data or may_be_wiped)
 
