@@ -14,8 +14,8 @@ def writer_context(seen: Context, change: Change, states: Sequence[Record]) -> C
     """Return a causal context that covers the write and the versions that the write superseded.
 
     The context never covers a surviving sibling, because the client's next write would then
-    supersede a value that the client has not seen. It also covers `seen`, which it replaces in the
-    client's session, because a write to a counter does not add `seen` to the record.
+    supersede a value that the client has not seen. The client's session replaces `seen` with the
+    result, so the result covers `seen` even if the record does not, as after an increment.
 
     Args:
         seen: The context that the client sent.

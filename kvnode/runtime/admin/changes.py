@@ -123,7 +123,7 @@ class ChangeCalls:
         try:
             return await pending
         except asyncio.CancelledError:
-            # The client may have another node's refusal, so the change must not be made later.
+            # The client may already have reported another node's refusal to its caller.
             if not proposal.is_proposed:
                 proposal.ends_at = Instant(now_us())
                 self._wake()

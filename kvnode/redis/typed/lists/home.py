@@ -266,7 +266,7 @@ class HomeList:
         """Remove the key's expiry if its last item is gone, as a new list must not inherit it."""
         key, memory = self.key, self.memory
         if self._is_outdated:
-            return  # The list is empty because it has expired. Without its expiry it would return.
+            return  # The list has expired. Removing its expiry would bring its items back.
         if key.has_type and key.header.expiry and not (memory.length or memory.in_flight):
             memory.retired = max(key.header.created, memory.created)
             header = key.header._replace(created=memory.retired)
