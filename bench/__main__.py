@@ -9,8 +9,8 @@ import json
 import signal
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -25,7 +25,6 @@ from bench import (
     driver,
     failover,
     feed,
-    growth,
     headlines,
     idle,
     isolation,
@@ -36,7 +35,6 @@ from bench import (
     regions,
     report,
     resp,
-    ring,
     scale,
     scale_out,
     single,
@@ -161,34 +159,6 @@ def compare_sizes(arguments: argparse.Namespace) -> int:
     print("\n\n".join(map(report.aligned, scale.tables(made))))
     _keep(arguments.json, made)
     return 1 if any(run["faults"] for run in (*measured["reads"], *measured["starts"])) else 0
-
-
-def grow(arguments: argparse.Namespace) -> int:
-    """Benchmark clusters of several sizes, and time ring computations for much larger ones."""
-    where = _machine(arguments.dir)
-
-    @contextmanager
-    def start(nodes: int) -> Iterator[Side]:
-        with ExitStack() as stack:
-            wanted = Wanted(parent=arguments.dir, nodes=nodes)
-            target = stack.enter_context(starter("kvnode")(wanted))
-            side = _side(stack, target, arguments)
-            yield Side(target=growth.named(target), load=growth.CountedLoad(side.load))
-
-    results, idles = growth.grow(
-        _settings(arguments),
-        arguments.sizes,
-        idle_s=arguments.idle,
-        start=start,
-        tell=_print_progress,
-    )
-    rings = [ring.measured(arguments.ring, partitions) for partitions in arguments.partitions]
-    made = growth.document(
-        machine=where, settings=_kept(arguments), results=results, idles=idles, rings=rings
-    )
-    print("\n\n".join(map(report.aligned, growth.tables(made))))
-    _keep(arguments.json, made)
-    return 1 if any(result.figures.tally.faults for result in results) else 0
 
 
 def start(arguments: argparse.Namespace) -> int:
@@ -394,7 +364,6 @@ _DOES = {
     "compare": compare_checkouts,
     "failover": fail_over,
     "scale": compare_sizes,
-    "growth": grow,
     "start": start,
     "idle": idle_cost,
     "single": single_operations,

@@ -317,28 +317,6 @@ def _add_scale(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
-def _add_growth(parser: argparse.ArgumentParser) -> None:
-    _add_workload(parser)
-    group = parser.add_argument_group("sizes")
-    group.add_argument("--sizes", type=_several(_positive), default=(3, 6, 12), metavar="N,...")
-    group.add_argument(
-        "--idle", type=float, default=5.0, help="seconds for which each idle cluster is measured"
-    )
-    group.add_argument(
-        "--ring",
-        type=_positive,
-        default=1000,
-        metavar="N",
-        help="number of nodes in the simulated ring",
-    )
-    group.add_argument(
-        "--partitions", type=_several(_positive), default=(4096, 16384), metavar="N,..."
-    )
-    group.add_argument("--dir", type=Path, help="parent directory for temporary data")
-    _add_output(parser)
-    parser.set_defaults(workload=["put", "get"], in_flight=[128, 1024], value_bytes=[100])
-
-
 def _add_output(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("output")
     group.add_argument("--cpu", action="store_true", help="show CPU time per operation")
@@ -402,7 +380,6 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "compare": ("compare the performance of two checkouts", _add_compare),
     "failover": ("kill a node of each store under load", _add_failover),
     "scale": ("measure reads with more keys, and after a restart", _add_scale),
-    "growth": ("measure clusters of several sizes", _add_growth),
     "scale-out": ("compare one large cluster with separate small ones", _add_scale_out),
     "start": ("measure the time from `kvnode up` to the first put", _add_start),
     "idle": ("measure the startup and idle cost of clusters, and lose nodes", _add_idle),

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 
 import kvclient
-from bench import growth, report, starting, usage
-from bench.target import BenchError, Target
+from bench import report, starting, usage
+from bench.target import BenchError
 from kvclient.testing.ports import Ports
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.partners import partners_of
@@ -30,10 +30,12 @@ from kvproto import kv_pb2
 from kvproto.stream import call_unary
 
 _UP_S = 180.0
-_SETTLE_S = 5.0
+_SETTLE_S = 7.0
 """How long a new cluster gets for its first anti-entropy round and status reports."""
 _BETWEEN_S = 3.0
 """The time between two failures."""
+_TIMEOUT_S = 5.0
+"""The time after which an operation counts as failed. It is the client's default."""
 _COLUMNS = {
     "nodes": ("nodes", ".0f"),
     "up_s": ("duration of `up`, s", ".1f"),
@@ -65,13 +67,11 @@ def once(nodes: int, *, idle_s: float, losses: int, parent: Path | None) -> dict
             pids = {name: pid for name, pid in cluster.pids().items() if pid is not None}
             start_cpu_s = sum(usage.read(pids).processes.values()) / nodes
             time.sleep(_SETTLE_S)
-            idle = growth.watch_idle(Target(name="kvnode", where="", pids=pids), idle_s, 0)
             return {
                 "nodes": nodes,
                 "up_s": up_s,
                 "start_cpu_s": start_cpu_s,
-                "cpu_ms": idle.cpu_ms,
-                "wake_ups": idle.wake_ups,
+                **_idle_cost(pids, idle_s),
                 "mib": max(map(usage.resident_mib, pids.values())),
                 **_lose_nodes(cluster, losses),
             }
@@ -93,6 +93,17 @@ def _up(folder: Path, nodes: int, port: int) -> float:
     return time.monotonic() - began_s
 
 
+def _idle_cost(pids: dict[str, int], seconds: float) -> dict[str, float]:
+    """Return the CPU time and the wake-ups of idle nodes, per node and second."""
+    before, woken = usage.read(pids), sum(map(usage.switches, pids.values()))
+    time.sleep(seconds)
+    used, node_s = usage.read(pids).since(before), seconds * len(pids)
+    return {
+        "cpu_ms": 1e3 * sum(used.processes.values()) / node_s,
+        "wake_ups": (sum(map(usage.switches, pids.values())) - woken) / node_s,
+    }
+
+
 def _victims(cluster: LocalCluster, most: int) -> list[str]:
     """Return up to `most` nodes, no two of which share a partition."""
     call = call_unary(cluster.addresses[0], "/kvnode.v1.Cluster/GetTopology", b"", timeout_s=10)
@@ -107,7 +118,8 @@ def _victims(cluster: LocalCluster, most: int) -> list[str]:
 def _lose_nodes(cluster: LocalCluster, losses: int) -> dict[str, float]:
     """Kill nodes under load, and freeze the last of several instead."""
     victims, is_done = _victims(cluster, losses), threading.Event()
-    with kvclient.Client(",".join(cluster.addresses)) as db, ThreadPoolExecutor(1) as pool:
+    seeds = ",".join(cluster.addresses)
+    with kvclient.Client(seeds, timeout=_TIMEOUT_S) as db, ThreadPoolExecutor(1) as pool:
         load = pool.submit(_write_and_read, db, is_done)
         try:
             for name in victims:
@@ -121,9 +133,14 @@ def _lose_nodes(cluster: LocalCluster, losses: int) -> dict[str, float]:
 
 
 def _write_and_read(db: kvclient.Client, is_done: threading.Event) -> dict[str, float]:
-    """Put and get new keys until `is_done`. A get that misses its put counts as failed."""
-    operations, failed, slowest_s = 0, 0, 0.0
-    while not is_done.is_set():
+    """Put and get new keys until `is_done`. A get that misses its put counts as failed.
+
+    The last put and get start after `is_done`, so they follow every loss on a slow machine too.
+    """
+    operations, failed, slowest_s, is_last = 0, 0, 0.0, False
+    while operations % 2 or not is_last:
+        if not operations % 2:
+            is_last = is_done.is_set()
         key, began_s = b"%d" % (operations // 2), time.monotonic()
         try:
             if operations % 2:

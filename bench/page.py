@@ -20,7 +20,6 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from bench import (
     cas,
     data_types,
-    growth,
     headlines,
     idle,
     isolation,
@@ -64,7 +63,7 @@ class Plot(NamedTuple):
     """A plot on the page: its file name, and the function and arguments in bench/plots.py."""
 
     stem: str
-    kind: Literal["overview", "tails", "losses", "growth", "scale"]
+    kind: Literal["overview", "tails", "losses", "scale"]
     what: tuple[Any, ...]
 
 
@@ -186,21 +185,6 @@ def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         )
     first = [run for run in runs if run["round"] == 0]
     return [*lines, ""], [Plot(_stem(name), "losses", (first,))]
-
-
-def _grown(name: str, document: Document) -> tuple[list[str], list[Plot]]:
-    about = (
-        "Every key has three replicas. The nodes share the processors, so compare CPU time and\n"
-        "messages, not throughput. A message is a TCP segment with data, from the client or a\n"
-        "node, including heartbeats. The last table times computations on a simulated ring.\n"
-    )
-    lines = [
-        _heading("Cost of larger clusters"),
-        about,
-        *_markdown_tables(growth.tables(document)),
-        *_failures(document["medians"]),
-    ]
-    return lines, [Plot(_stem(name), "growth", (document["medians"], document["idle"]))]
 
 
 def _scaled(name: str, document: Document) -> tuple[list[str], list[Plot]]:
@@ -350,7 +334,6 @@ _SECTIONS = {
     "run": _runs,
     "failover": _losses,
     "sick": _sick_node,
-    "growth": _grown,
     "scale-out": _scaled_out,
     "idle": _idle,
     "scale": _scaled,

@@ -110,33 +110,6 @@ def losses(runs: Sequence[Row]) -> Figure:
     return figure
 
 
-def growth(rows: Sequence[Row], idles: Sequence[Row]) -> Figure:
-    """Plot throughput, CPU time per operation and idle CPU time against cluster size."""
-    with mpl.rc_context(_STYLE):
-        figure = Figure(figsize=(10.5, 2.9), layout="constrained")
-        rates, costs, rests = figure.subplots(1, 3)
-        by_kind: dict[str, list[Row]] = {}
-        for row in sorted(rows, key=lambda row: int(row["nodes"])):
-            by_kind.setdefault(f"{row['workload']}, {row['in_flight']:,}", []).append(row)
-        for kind, mine in by_kind.items():
-            sizes = [row["nodes"] for row in mine]
-            rates.plot(sizes, [row["ops_per_s"] for row in mine], "o-", label=kind)
-            costs.plot(sizes, [sum(row["cpu_us_per_op"].values()) for row in mine], "o-")
-        rests.plot([one["nodes"] for one in idles], [one["cpu_ms"] for one in idles], "o")
-        rates.legend(title="in flight")
-        for axes, title in (
-            (rates, "ops/s, all nodes on one machine"),
-            (costs, "CPU per operation (nodes and client), us"),
-            (rests, "idle CPU per node, ms/s"),
-        ):
-            axes.set_title(title, loc="left")
-            axes.set_xlabel("nodes")
-            axes.set_xticks(sorted({one["nodes"] for one in idles}))
-            axes.set_ylim(bottom=0)
-            axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
-    return figure
-
-
 def scale(rows: Sequence[Row], warm: Sequence[float], cold: Sequence[float]) -> Figure:
     """Plot read latency against the number of keys, and for each second after a restart."""
     with mpl.rc_context(_STYLE):

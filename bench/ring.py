@@ -1,5 +1,7 @@
 """Times the computations on a large ring that need no cluster: assignment and routing.
 
+    python -m bench.ring
+
 Each figure is the median of several repetitions. It is the CPU time of this process, so other load
 on the machine does not count. The cost of moving data is not included.
 """
@@ -11,6 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from bench import report
 from kvclient._routing import kinds
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.router import KeyspaceSettings, Member, Router, Topology
@@ -18,6 +21,8 @@ from kvnode.core.ring.assignment.components import connected
 from kvnode.core.ring.assignment.ownership import Owners
 from kvnode.core.ring.assignment.placement import place
 
+NODES = 1_000
+PARTITIONS = (4_096, 16_384)
 REPLICAS = 3
 RACKS = 10
 KEYS = 200_000
@@ -126,3 +131,7 @@ def cells(rings: Sequence[dict[str, float]]) -> list[list[str]]:
             for ring in rings
         ),
     ]
+
+
+if __name__ == "__main__":
+    print(report.aligned(cells([measured(NODES, partitions) for partitions in PARTITIONS])))

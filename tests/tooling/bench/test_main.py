@@ -29,8 +29,9 @@ def test_top_prints_the_functions_of_a_profile(
 def test_idle_command_measures_a_real_cluster_and_the_loss_of_a_node(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("idle._SETTLE_S", "idle._BETWEEN_S", "growth._REST_S"):
+    for name in ("idle._SETTLE_S", "idle._BETWEEN_S"):
         monkeypatch.setattr(f"bench.{name}", 0.1)
+    monkeypatch.setattr("bench.idle._TIMEOUT_S", 60.0)  # A busy machine must fail no operation.
     kept = tmp_path / "idle.json"
     words = ["--sizes", "3", "--idle", "0.3", "--dir", str(tmp_path), "--json", str(kept)]
     assert main(["idle", *words]) == 0
