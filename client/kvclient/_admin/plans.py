@@ -15,6 +15,7 @@ from kvclient._transport.topology_change import (
     STAGGER_S,
     addresses_to_try,
     format_replies,
+    upgrade_needed,
     with_node_ids,
 )
 from kvclient._transport.unary import first_answer
@@ -125,7 +126,7 @@ async def request_plan(
             f"no node could compute the plan: {format_replies(replies)}", replies=replies
         ) from None
     if isinstance(answer, InvalidRequest):
-        raise answer
+        raise upgrade_needed(changes, str(answer)) or answer
     return _plan_of(answer, changes)
 
 

@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -64,7 +64,7 @@ _UNKNOWN_CHANGE = (
     "this node knows of no such change",
     "this node does not support the topology change",
 )
-"""How nodes of 0.2.0 and 0.3.0 begin their refusal of a kind of change that they do not know."""
+"""How nodes of 0.2.0 to 0.4.0 begin their refusal of a kind of change that they do not know."""
 _FINAL: dict[Code, type[KVError]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
     Code.NOT_FOUND: InvalidRequest,
@@ -241,14 +241,7 @@ class _ChangeAttempts:
         about = {change.WhichOneof("what") for change in self._request.changes}
         if code is Code.NOT_FOUND and about & _OF_KEYSPACES:
             return UnknownKeyspace(details)
-        newer = [setting for kind, setting in _V0_4_SETTINGS.items() if kind in about]
-        needs = f"{newer[0]} needs version 0.4.0" if newer else ""
-        needs = "regrouping needs version 0.5.0" if "regroup" in about else needs
-        if needs and details.startswith(_UNKNOWN_CHANGE):
-            return Unavailable(
-                f"nothing was changed: {needs} or later on every node: upgrade all nodes"
-            )
-        return _FINAL[code](details)
+        return upgrade_needed(self._request.changes, details) or _FINAL[code](details)
 
     @property
     def is_in_doubt(self) -> bool:
@@ -262,3 +255,14 @@ class _ChangeAttempts:
             text = f"the cluster may or may not have been changed: {tried}"
             return Uncertain(text, replies=replies)
         return Unavailable(f"nothing was changed: {tried}", replies=replies)
+
+
+def upgrade_needed(changes: Iterable[pb.Change], refusal: str) -> Unavailable | None:
+    """Return the error for changes that a node refused because it is too old, or else None."""
+    about = {change.WhichOneof("what") for change in changes}
+    newer = [setting for kind, setting in _V0_4_SETTINGS.items() if kind in about]
+    needs = f"{newer[0]} needs version 0.4.0" if newer else ""
+    needs = "regrouping needs version 0.5.0" if "regroup" in about else needs
+    if not (needs and refusal.startswith(_UNKNOWN_CHANGE)):
+        return None
+    return Unavailable(f"nothing was changed: {needs} or later on every node: upgrade all nodes")

@@ -140,6 +140,12 @@ def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvcli
             raise UsageError(f"{error}. {advice}") from error
         raise
     show(found)
+    for node in _weighted_in_vain(changes, found, client.topology):
+        print(
+            f"The new weight of {node} changes nothing: it holds a replica of every partition "
+            "either way. Weights matter only with more nodes than replicas, and a node that is "
+            "alone in its rack may be needed for every partition"
+        )
     sys.stdout.flush()  # Flush the plan first, so that the warnings on stderr appear below it.
     for node in _unresponsive(_handing_over(changes, client.topology), client.topology):
         print(
@@ -159,6 +165,18 @@ def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvcli
             file=sys.stderr,
         )
     return found
+
+
+def _weighted_in_vain(
+    changes: Sequence[kv_pb2.Change], found: kvclient.Plan, known: kvclient.Topology
+) -> list[str]:
+    """Return the members that get a new weight, and have every partition before and afterwards."""
+    weighted = {change.set_node.id for change in changes if change.weighs}
+    return [
+        node
+        for node, each in found.by_node.items()
+        if node in weighted and each.copies_before == each.copies_after == known.partitions
+    ]
 
 
 def _departure_warning(status: kv_pb2.Status, *, is_lost: bool) -> str:
@@ -300,7 +318,7 @@ def show(found: kvclient.Plan) -> None:
     rows = [
         [node, f"{each.copies_before} -> {each.copies_after}",
          terminal.size(each.bytes_received) if each.bytes_received else "-",
-         terminal.size(each.free_after) if each.copies_after else "-"]
+         terminal.size(each.free_after) if each.copies_after and each.free_after else "-"]
         for node, each in found.by_node.items()
     ]  # fmt: skip
     if rows:

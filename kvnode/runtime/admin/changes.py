@@ -24,11 +24,12 @@ from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.member_status import ClusterView
+from kvnode.core.ring.membership import AddNode, ReplaceNode
 from kvnode.core.ring.plans import plan
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.change_codec import check_new_regions, decode_changes, joining_nodes_of
-from kvnode.runtime.admin.joining_nodes import JoiningNode, meet
+from kvnode.runtime.admin.joining_nodes import JoiningNode, NotRunning, meet
 from kvnode.runtime.admin.users import UserCalls, is_own_password, require_right
 from kvnode.runtime.clients.codec import STATUSES
 from kvnode.runtime.clients.validation import InvalidOperation
@@ -76,8 +77,6 @@ class ChangeCalls:
         self._node = node
         self._why_isolated = why_isolated
         self._wake = wake
-        self._joining: dict[str, JoiningNode] = {}
-        """The latest status of each node that was proposed to join, by address."""
 
     def unary(self) -> dict[str, UnaryMethod]:
         """Return the handlers by method name."""
@@ -98,7 +97,7 @@ class ChangeCalls:
         if len(request.id) != _ID_BYTES:
             text = f"a change needs an id of {_ID_BYTES} bytes"
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
-        changes = await self._read(request, context)
+        changes, _ = await self._read(request, context, is_plan=False)
         outcome = await self._execute(request, changes, context)
         note("change", outcome.why or f"made, epoch {outcome.epoch}", request)
         if outcome.result is not ProposalResult.MADE:
@@ -152,8 +151,10 @@ class ChangeCalls:
         """
         request = await self._parse(data, context)
         await self._require_right("plan", request, context)
-        changes = await self._read(request, context) if request.changes else ()
-        topology, view = self._node.topology, self._view(changes)
+        changes, joining = (
+            await self._read(request, context, is_plan=True) if request.changes else ((), [])
+        )
+        topology, view = self._node.topology, self._view(joining)
         try:
             self._node.proposer.check(changes)
             planned = plan(topology, changes, view, may_split=self._node.proposer.may_split)
@@ -161,7 +162,6 @@ class ChangeCalls:
             await context.abort(_CODES[ProposalResult.IMPOSSIBLE], str(exc))
             raise
         store = Tuning(block_cache=self._node.limits.block_cache_bytes)
-        joining = [self._joining[address] for address in joining_nodes_of(changes)]
         answer = kv_pb2.TopologyPlan(
             epoch=planned.epoch,
             nodes=[kv_pb2.NodePlan(**dataclasses.asdict(each)) for each in planned.nodes],
@@ -176,17 +176,14 @@ class ChangeCalls:
         )
         return answer.SerializeToString()
 
-    def _view(self, changes: Sequence[Change]) -> ClusterView:
+    def _view(self, joining: Sequence[JoiningNode]) -> ClusterView:
         """Return the status of all members, plus each joining node under its future numeric id."""
         view, number = self._node.rebalancer.view, self._node.topology.next_number
-        pending = {
-            number + at: self._joining[address].status
-            for at, address in enumerate(joining_nodes_of(changes))
-            if address in self._joining
-        }
+        pending = {number + at: each.status for at, each in enumerate(joining)}
+        running = {at: status for at, status in pending.items() if status is not None}
         return dataclasses.replace(
             view,
-            statuses={**view.statuses, **pending},
+            statuses={**view.statuses, **running},
             up={*view.up, *pending},
             copy_s=self._copy_s(),
         )
@@ -213,17 +210,27 @@ class ChangeCalls:
         return request
 
     async def _read(
-        self, request: kv_pb2.ChangeTopologyRequest, context: Context
-    ) -> tuple[Change, ...]:
-        """Decode the changes and check that each joining node is reachable, or abort the call."""
+        self, request: kv_pb2.ChangeTopologyRequest, context: Context, *, is_plan: bool
+    ) -> tuple[tuple[Change, ...], list[JoiningNode]]:
+        """Decode the changes and check each joining node, or abort the call."""
         try:
             await self._users.hide_passwords(request)
             value_bytes, replicas = self._node.limits.value_bytes, self._node.topology.replicas
             changes = decode_changes(request, value_bytes=value_bytes)
             check_new_regions(changes, replicas=replicas, value_bytes=value_bytes)
-            for address, change in joining_nodes_of(changes).items():
-                self._joining[address] = await meet(change, self._node.topology, tls=self._tls)
+            # The checks run at once, so that several absent machines cost only one timeout.
+            joining = await asyncio.gather(
+                *(self._meet(each, is_plan=is_plan) for each in joining_nodes_of(changes).values())
+            )
         except ValueError as exc:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(exc))
             raise
-        return changes
+        return changes, joining
+
+    async def _meet(self, change: AddNode | ReplaceNode, *, is_plan: bool) -> JoiningNode:
+        try:
+            return await meet(change, self._node.topology, tls=self._tls)
+        except NotRunning as exc:
+            if not is_plan:
+                raise
+            return JoiningNode(None, (f"{exc}. Its free space was not checked",))

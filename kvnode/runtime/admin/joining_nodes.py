@@ -25,10 +25,15 @@ _UNPROVEN = (Code.UNAUTHENTICATED, Code.FAILED_PRECONDITION)
 """The gRPC status codes that mean that one of two nodes rejected the other's certificate."""
 
 
+class NotRunning(ValueError):
+    """Nothing responds at the address of a joining node. That prevents a change, but not a plan."""
+
+
 class JoiningNode(NamedTuple):
     """A node that may join."""
 
-    status: MemberStatus
+    status: MemberStatus | None
+    """None if the node is not running yet."""
     warnings: tuple[str, ...] = ()
     """Sentences for the plan of the change."""
 
@@ -39,7 +44,8 @@ async def meet(
     """Fetch and check the status of the node that a change adds.
 
     Raises:
-        ValueError: The node cannot join. The message is for the operator.
+        NotRunning: The node does not respond.
+        ValueError: The node cannot join for another reason. The message is for the operator.
     """
     node, address = change.node if isinstance(change, AddNode) else change.by, change.address
     shown = None if tls is None else tls.of_node(node)
@@ -61,7 +67,7 @@ async def meet(
                 f"{address} is already the address of {owner}. {address_reuse_advice(owner)}"
             ) from exc
         way = f"start it there with kvnode serve --node {node} --join HOST:PORT"
-        raise ValueError(f"{node} does not answer at {address}: {way}") from exc
+        raise NotRunning(f"{node} does not answer at {address}: {way}") from exc
     if status.node != node:
         raise ValueError(f"the node at {address} is {status.node}, not {node}")
     if status.cluster_id != topology.cluster_id:

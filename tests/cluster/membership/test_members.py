@@ -163,3 +163,19 @@ def test_the_test_kit_waits_until_a_new_weight_has_moved_the_replicas():
         kit.change("set n4 --weight 0")
         assert db.transfers().is_over
         assert not any(4 in replicas for replicas in db.topology.walks)
+
+
+def test_plans_cover_a_node_that_does_not_run_yet_and_explain_an_idle_weight(trio):
+    add = ("add", "n4", f"127.0.0.1:{free_base(1)}")
+    status, printed = trio.run("plan", *add)
+    assert status == 0, printed
+    assert f"n4\t0 -> {trio.partitions * 3 // 4}\t" in printed
+    assert "n4 does not answer" in printed
+    assert "unreachable" not in printed
+
+    status, printed = trio.run(*add, "--yes")
+    assert status != 0
+    assert trio.status("n1").epoch == 1
+
+    status, printed = trio.run("plan", "set", "n1", "--weight", "2")
+    assert (status, "The new weight of n1 changes nothing" in printed) == (0, True), printed
