@@ -239,6 +239,7 @@ class Server:
         self._committer = Committer(
             self.disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
         )
+        self.identity.sync = self._committer.wait
         self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
         self._exporter = exporter_for(self.identity.id)
         self._pump = pump = Pump(

@@ -32,6 +32,7 @@ _TIDY_GAP_S = 0.01
 
 Housekeeping makes a system call, and then competes for the GIL while the node sends its responses.
 """
+_POLL_S = 0.0005
 
 
 class Flushes(Protocol):
@@ -100,6 +101,17 @@ class Committer:
             if self._is_idle and self._later_due is None:
                 self._is_idle = False
                 self._bell.put(None)
+
+    def wait(self, position: Position, timeout_s: float) -> bool:
+        """Request a flush up to `position`, and return whether it completed within the timeout.
+
+        This polls, so that the flushes for which nobody waits cost nothing more.
+        """
+        self.request(position)
+        deadline = time.monotonic() + timeout_s
+        while self._durable < position and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        return self._durable >= position
 
     def close(self) -> None:
         """Flush all requested writes and stop the thread. Call this before closing the engine."""

@@ -18,7 +18,9 @@ New topologies come from peers and from Paxos decisions. kvnode.runtime.peers.me
 node's first one.
 
 Invariants:
-- A topology is durable on this node before it is used.
+- A topology is durable on this node before it is used. The event loop waits at most `_SYNC_S` for
+  that. After that time the node keeps its old topology until the sync ends, and accepts no frame
+  of a newer epoch, whose requests it would judge by the wrong replicas.
 - A topology that is older than the current one, or of another cluster, is never installed.
 - A process keeps its member number and partition count. If a topology changes either, as when the
   node was removed and added again, the process restarts with that topology.
@@ -66,6 +68,7 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, digest_of_owners, encode_topology
 from kvnode.storage.port import (
     Engine,
+    Position,
     ReadFailure,
     StorageDamaged,
     StorageError,
@@ -90,6 +93,15 @@ TOPOLOGY = b"topology"
 RETRY_S = 0.05
 _BEHIND_S = 1.0
 """The most seconds to wait for a newer topology that another node or a client already has."""
+_SYNC_S = 1.0
+"""The most seconds for which the sync of a new topology may hold up the event loop.
+
+A longer sync costs the node its links, so the time is enough for a disk that is only slow.
+"""
+
+
+class TopologyNotDurable(BadFrame):
+    """A frame came too early: its topology, or an earlier one, is still being synced."""
 
 
 def on_loop(delay_s: float, act: Callable[[], None]) -> object:
@@ -153,6 +165,10 @@ class NodeIdentity:
         self.id = node_id
         self.follow: Callable[[], None] = lambda: None
         """Called after a newer topology has been installed."""
+        self.sync: Callable[[Position, float], bool] = lambda at, _: engine.flush() >= at
+        """Syncs the store up to a position, and returns whether that ended within some seconds. A
+        running node replaces this with a call to its storage thread.
+        """
         self.pump: Turns | None = None
         self._node = node
         self._replica = node.replica
@@ -168,6 +184,8 @@ class NodeIdentity:
         self._ownership = OwnershipEpochs(node.topology)
         self._logged_isolation = ""
         self._is_restarting = False
+        self._is_syncing = False
+        """Whether a newer topology has been written, and waits for a sync that is overdue."""
         self._followed = asyncio.Event()
         """Set whenever a newer topology has been installed."""
         self._wall_ms = wall_ms
@@ -530,6 +548,7 @@ class NodeIdentity:
 
         Raises:
             BadFrame: The topology is invalid for this cluster.
+            TopologyNotDurable: This node cannot use the frame's topology yet.
         """
         self.observe(frame.hlc)
         if "topology" in frame and frame.topology.epoch > self._newest_epoch:
@@ -539,7 +558,10 @@ class NodeIdentity:
                 raise BadFrame("the topology is not valid for this cluster") from exc
             except (StorageStalled, StorageFull) as exc:
                 # No retry is needed: peers resend the topology when they see our older epoch.
-                log.info("topology_waits epoch=%d why=%s", frame.topology.epoch, exc)
+                if not self._is_syncing:
+                    log.info("topology_waits epoch=%d why=%s", frame.topology.epoch, exc)
+        if self._is_syncing and frame.epoch > self.topology.epoch:
+            raise TopologyNotDurable(f"{self.id} is waiting for its disk to store a new topology")
         if self._membership is not None and "hello" in frame:
             self._membership.on_hello(frame.hello.node, frame.epoch)
 
@@ -591,6 +613,8 @@ class NodeIdentity:
 
     def install(self, message: kv_pb2.Topology) -> None:
         """Install a newer topology: store it durably, then apply it to the core and the links.
+
+        If the sync is overdue, this returns, and the topology is applied when the sync ends.
 
         Raises:
             ValueError, AssertionError: The topology is invalid, of another cluster, or not newer.
@@ -647,6 +671,19 @@ class NodeIdentity:
         """Apply a topology in this process, or store it and restart if that is not possible."""
         if self._is_restarting:
             return  # the restarted process will receive anything newer
+        if self._is_syncing:
+            raise StorageStalled("the previous topology is still being synced")
+        self._use_when_durable(topology, self._store(topology), _SYNC_S)
+
+    def _use_when_durable(self, topology: Topology, position: Position, wait_s: float) -> None:
+        was_syncing, self._is_syncing = self._is_syncing, not self.sync(position, wait_s)
+        if self._is_syncing:
+            if not was_syncing:
+                log.warning(
+                    "topology_waits epoch=%d why=a disk sync does not complete", topology.epoch
+                )
+            self._later(RETRY_S, partial(self._use_when_durable, topology, position, 0.0))
+            return
         member, partitions = topology.member(self.id), self.topology.partitions
         if member is None or (member.number, topology.partitions) == (
             self._node.number,
@@ -654,13 +691,12 @@ class NodeIdentity:
         ):
             self._apply(topology)
             return
-        self._store(topology)
         self._is_restarting = True
         assert self.pump is not None
         self.pump.fail(RestartRequired(f"{self.id} joins {topology.name}"))
 
-    def _store(self, topology: Topology) -> None:
-        """Store the topology durably.
+    def _store(self, topology: Topology) -> Position:
+        """Write the topology without a sync, and return the position of that write.
 
         If this node is an existing member with an empty store, first mark the store as missing
         writes (unproven). A store that may have lost promises also takes a new store id.
@@ -680,8 +716,7 @@ class NodeIdentity:
         batch = WriteBatch()
         self._prepare_to_join(topology, batch)
         batch.put(Family.META, TOPOLOGY, encode_topology(topology).SerializeToString())
-        self._engine.write(batch)
-        self._engine.flush()
+        return self._engine.write(batch)
 
     def _prepare_to_join(self, topology: Topology, batch: WriteBatch) -> None:
         """Choose the ids of store and journal, if this is a joining member's first topology.
@@ -704,7 +739,6 @@ class NodeIdentity:
 
     def _apply(self, topology: Topology) -> None:
         has_forgotten = self._has_forgotten(topology)
-        self._store(topology)
         self._membership = None
         self._followed.set()
         self._ownership.follow(topology)

@@ -23,6 +23,7 @@ from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
 from kvnode.runtime.outbox import Outgoing
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.codec import BadFrame
+from kvnode.runtime.peers.identity import TopologyNotDurable
 from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
 from kvnode.runtime.peers.link import BULK, LINK
 from kvnode.runtime.pump import Pump
@@ -78,6 +79,8 @@ class PeerService:
                 writer=accepted.outgoing.run(stream.write, stream),
                 stop_writer=accepted.outgoing.close,
             )
+        except TopologyNotDurable as exc:
+            raise StreamEnded(Code.UNAVAILABLE, str(exc)) from None
         except BadFrame as exc:
             refused = str(exc)
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)

@@ -19,7 +19,7 @@ from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
 from tests.support.clients.wire import hlc
 from tests.support.measurements import report_measurements
-from tests.support.processes.nodes import until
+from tests.support.processes.nodes import until, wait_for_topology
 from tests.support.scale import is_soak, scaled, soak_bound
 from tests.support.workloads.pressure import Pressure, Tally
 from tests.support.workloads.trials import percentile, run_trial
@@ -84,6 +84,22 @@ def test_a_node_with_a_stalled_disk_exits_without_recording_a_clean_stop() -> No
         why = "the store cannot be closed: a disk sync does not complete"
         assert f"stopped clean=no why={why}" in cluster.log("n1")
         assert not (cluster.node("n1").folder / "clean-stop").exists()
+
+
+def test_a_stalled_disk_delays_a_new_topology_without_freezing_the_node() -> None:
+    with Cluster(3, links=False) as cluster, cluster.client(timeout=60) as db:
+        cluster.stall_disk("n3")
+        until(lambda: "sync_delay_ms=" in cluster.log("n3"), what="the stalled disk")
+        db.create_keyspace("new")
+        until(lambda: "topology_waits epoch=2" in cluster.log("n3"), what="the overdue sync")
+        assert until(lambda: db.status()["n3"], what="a response from n3").epoch == 1
+        db.keyspace("new").put("k", b"v")
+
+        cluster.slow_disk("n3", 0)
+        wait_for_topology(db)
+        db.wait_converged(timeout=60)
+        assert db.keyspace("new").get("k", r=3) == b"v"
+        assert "peer_frame_refused" not in cluster.log("n3")
 
 
 # ---- a paused node -------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from kvnode.core.replica.journal_origin import ORIGIN, JournalOrigin
 from kvnode.core.ring.changes import changed
 from kvnode.core.ring.membership import AddNode, ReplaceNode
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
-from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, new_hello
+from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, TopologyNotDurable, new_hello
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageFenced, StorageFull
@@ -70,6 +70,40 @@ def test_storage_failure_during_a_retry_stops_the_node(monkeypatch: pytest.Monke
         else:
             identity.on_decided(encoded(newer(2)))
     assert [type(failure) for failure in pump.failures] == [StorageFenced]
+
+
+def test_a_topology_is_not_used_while_its_sync_hangs() -> None:
+    engine, pump = FaultyEngine(), FakePump()
+    waiting: list[Callable[[], None]] = []
+    identity = start(engine, later=lambda _, act: waiting.append(act))
+    identity.attach(pump)
+    waits_s: list[float] = []
+
+    def sync(position: int, wait_s: float) -> bool:
+        waits_s.append(wait_s)
+        return engine.durable >= position
+
+    identity.sync = sync
+    old, new = (identity.begin_frame(with_topology=False) for _ in range(2))
+    new.epoch = newer(1).epoch
+    new.topology.CopyFrom(encode_topology(newer(1)))
+    with pytest.raises(TopologyNotDurable):
+        identity.take(new)
+    new.ClearField("topology")
+    with pytest.raises(TopologyNotDurable):
+        identity.take(new)
+    identity.take(old)
+    identity.on_decided(encoded(newer(2)))
+    for _ in range(4):
+        waiting.pop(0)()
+    assert (identity.topology, pump.all) == (topology(), [])
+    assert not any(waits_s[1:]), "the event loop waits only once"
+
+    while waiting:
+        engine.flush()
+        waiting.pop(0)()
+    assert [event.topology for event in pump.all] == [newer(1), newer(2)]
+    identity.take(new)
 
 
 def test_wait_for_returns_when_the_epoch_is_installed() -> None:
