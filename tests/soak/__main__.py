@@ -85,6 +85,10 @@ JOBS = (
     _rolling("rolling ring", "ring"),
     _rolling("rolling one-way cut", "cut"),
     Job("changes", ("tests/cluster/membership/test_growing.py",)),
+    Job("groups", (
+        "tests/cluster/membership/test_groups.py", "tests/cluster/faults/test_sick_group.py",
+        "tests/cluster/faults/test_wrong_clocks.py",
+    )),
     Job("linearizability", ("tests/cluster/faults/test_linearizable.py",)),
     Job("time bounds", (
         "tests/cluster/faults/test_dead_node.py", "tests/cluster/faults/test_direct.py",

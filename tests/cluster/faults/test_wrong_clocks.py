@@ -9,7 +9,10 @@ import pytest
 from kvclient import Bounds, LockTimeout, Unavailable
 from kvclient.testing import Cluster
 from kvnode.cli.main import main
+from kvnode.core.ring.assignment.components import connected
 from tests.support.processes.nodes import until
+from tests.support.scale import is_soak
+from tests.support.workloads.unique_keys import writing_unique_keys
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -78,6 +81,27 @@ def test_one_dead_node_and_one_wrong_clock_among_three_leave_a_quorum():
                 assert queue.popleft() == b"job"
                 assert db.next_number(f"number {number}") > 0
             skew(cluster, ["n2"], 0)
+
+
+@pytest.mark.skipif(not is_soak(), reason="runs only with KVNODE_SOAK=1")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("offset_ms", [120_000, -120_000])
+@pytest.mark.parametrize("is_same_group", [True, False])
+def test_a_node_dies_while_another_has_a_wrong_clock_among_two_groups(offset_ms, is_same_group):
+    with Cluster(6, links=False) as cluster, cluster.client(timeout=PATIENCE_S) as db:
+        names = {member.number: member.id for member in db.topology.members}
+        groups = [[names[each] for each in group] for group in connected(db.topology.walks, names)]
+        wrong, dead = groups[0][0], groups[0 if is_same_group else 1][1]
+        with writing_unique_keys(db):
+            skew(cluster, [wrong], offset_ms)
+            cluster.kill(dead)
+            assert_serves(db, "with both faults")
+            cluster.start(dead)
+            assert_serves(db, "after the restart")
+            skew(cluster, [wrong], 0)
+        db.wait_converged(timeout=120)
+        for name in {*cluster.ids} - {wrong}:
+            assert f"clock_wrong node={name}" not in cluster.log(name)
 
 
 def test_a_clock_within_the_allowed_skew_ends_no_lease_and_hides_no_value():

@@ -39,6 +39,7 @@ from tests.support.processes.operator import Operator, three_nodes
 from tests.support.processes.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.processes.upgrade_client import KEYS
 from tests.support.scale import is_soak
+from tests.support.workloads.unique_keys import writing_unique_keys
 
 pytestmark = pytest.mark.slow
 
@@ -230,6 +231,9 @@ def test_an_upgraded_cluster_is_regrouped_grown_and_shrunk_with_a_node_killed_in
         stack.enter_context(working_client(nodes, old, "old"))
         stack.enter_context(writing_unique_keys(db))
         walks = db.topology.walks
+        status, printed = nodes.run("plan", "regroup")
+        assert status != 0
+        assert "regrouping needs version 0.5.0 or later on every node" in printed
         for name in nodes.ids:
             (nodes.kill if name == "n2" else nodes.stop)(name)
             start_upgraded(nodes, name)
@@ -260,28 +264,6 @@ def test_an_upgraded_cluster_is_regrouped_grown_and_shrunk_with_a_node_killed_in
             sizes = change("n6", "remove n1 and remove n7 and remove n11 and remove n14")
             assert sum(sizes) == 11
             assert 3 <= sizes[0] <= sizes[-1] <= 5
-
-
-@contextmanager
-def writing_unique_keys(db: kvclient.Client) -> Iterator[None]:
-    """Put one new key after another. No put may fail, and every key must be there in the end."""
-    is_over, written = threading.Event(), {}
-
-    def write() -> None:
-        while not is_over.wait(0.02):
-            key = f"unique{len(written)}"
-            db.put(key, key.encode())
-            written[key] = key.encode()
-
-    with ThreadPoolExecutor(1) as pool:
-        writer = pool.submit(write)
-        try:
-            yield
-        finally:
-            is_over.set()
-        writer.result()
-    assert written
-    assert db.get_many(written) == [*written.values()]
 
 
 # ---- 0.1.0 --------------------------------------------------------------------------------------
