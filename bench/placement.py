@@ -87,7 +87,7 @@ def main() -> None:
     """Print the counts for several sizes and numbers of racks, as a Markdown table."""
     print("| nodes | racks | most peers | add | removal | add of 3 nodes |\n" + "|---" * 6 + "|")
     for nodes, partitions in _SHAPES:
-        for racks in (1, 3, 8):
+        for racks in (1, 2, 3, 8):
             peers, *moved = counted(
                 nodes=nodes, partitions=partitions, racks=racks, changes=100, seed=1
             )

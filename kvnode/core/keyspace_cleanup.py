@@ -1,9 +1,9 @@
 """Removes the local data that a keyspace change has made obsolete, in the background.
 
 That is the data of dropped or flushed keyspaces, and of keys that this node no longer replicates
-because n was lowered. Such data cannot be read or written, but it takes space and makes replicas
-appear to differ. The cleanup scans the records, then the tombstone index, then the conflict log. It
-is throttled while the node serves clients (kvnode.core.pacing).
+because n was lowered or its position changed. Such data cannot be read or written, but it takes
+space and makes replicas appear to differ. The cleanup scans the records, then the tombstone index,
+then the conflict log. It is throttled while the node serves clients (kvnode.core.pacing).
 
 Its progress is stored in Family.META under "cleaned":
 
@@ -22,7 +22,7 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from kvnode.core.batch import Family, is_end
@@ -93,8 +93,21 @@ def _latest(topology: Topology, number: NodeNumber) -> int:
             # A node can also hold obsolete data if it regains a partition, at another position in
             # the preference list, before its old data was dropped.
             began = (each.epoch for each in topology.terms if each.owner == number)
-            settled = max([settled, *began])
+            settled = max([settled, *began, *_displacements(topology, number)])
     return max(settled, topology.discarded_at)
+
+
+def _displacements(topology: Topology, number: NodeNumber) -> Iterator[int]:
+    """Yield the epochs in which another owner may have been promoted to this node's position.
+
+    Only racks make owners trade positions (kvnode.core.ring.routes).
+    """
+    if len({member.rack for member in topology.members}) > 1:
+        least_n = min(keyspace.n for keyspace in topology.keyspaces)
+        for partition, owner, epoch in topology.terms:
+            owners = topology.owner_numbers[partition]
+            if number in owners[least_n:] and owner in owners[: owners.index(number)]:
+                yield epoch
 
 
 class KeyspaceCleanup(Service):

@@ -34,7 +34,7 @@ def placed(owners, members, **arguments):
     return place(owners, members, connected(owners, ANY_NODE), **arguments)
 
 
-def check(owners, members, *, partitions, replicas):
+def check(owners, members, *, partitions, replicas, has_smaller_n):
     rack_of = {member.number: member.rack for member in members}
     width = min(replicas, len(members))
     for nodes in owners:
@@ -44,18 +44,22 @@ def check(owners, members, *, partitions, replicas):
     busiest = max(share[member.number] / member.weight for member in members)
     owned = Counter(chain.from_iterable(owners))
     for number, rack, weight in members:
-        is_uniform = all(other.weight == weight for other in members if other.rack == rack)
-        limit = min(busiest * weight, 2 * share[number]) if is_uniform else share[number]
+        is_lightest = all(other.weight >= weight for other in members if other.rack == rack)
+        limit = min(busiest * weight, 2 * share[number])
         # Both the group's partitions and the node's part of them are rounded.
         assert owned[number] < OVERLOAD * limit + 2, number
-        assert owned[number] > share[number] / 3 - 2, number
-    again = placed(owners, members, partitions=partitions, replicas=replicas)
+        assert owned[number] > share[number] / (3 if is_lightest else 1.3) - 2, number
+    again = placed(
+        owners, members, partitions=partitions, replicas=replicas, has_smaller_n=has_smaller_n
+    )
     assert [{*nodes} for nodes in again] == [{*nodes} for nodes in owners]
 
 
 def play(rng):
     racks, weights = rng.choice((1, 1, 2, 3, 4, 7)), rng.choice(WEIGHTS)
     shape = {"partitions": rng.choice((16, 64, 128)), "replicas": rng.choice((2, 3, 3, 3, 4, 5))}
+    sizes = {**shape}
+    shape["has_smaller_n"] = rng.random() < 0.5
     numbers = iter(ANY_NODE)
 
     def node(number):
@@ -67,7 +71,7 @@ def play(rng):
         owners = placed(before, members, **shape)
         check(owners, members, **shape)
         if len(members) <= 5:
-            assert owners == assign(before, members, **shape)
+            assert owners == assign(before, members, **sizes)
         kind = rng.choice(("add", "add", "remove", "remove", "alter", "regroup"))
         if kind == "add" or len(members) < 4:
             members += [node(next(numbers)) for _ in range(rng.choice((1, 1, 3)))]
@@ -91,7 +95,7 @@ def test_placement_is_valid_even_and_stable_after_any_changes(part):
             raise
 
 
-@pytest.mark.parametrize("racks", [1, 3, 8])
+@pytest.mark.parametrize("racks", [1, 2, 3, 8])
 def test_100_random_adds_and_removals_keep_peers_and_movement_within_the_targets(racks):
     found = counted(nodes=24, partitions=256, racks=racks, changes=100, seed=1)
 

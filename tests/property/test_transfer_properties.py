@@ -8,8 +8,8 @@ new topology is checked against the members' real state, not against their repor
 Invariants:
 - A preference list has its full length and distinct members. Only a lost replica leaves a position
   empty.
-- A replica's term began when it became a replica, or when a lost replica restarted it. That lost
-  replica was in the same partition, or is the one that it replaces.
+- A replica's term began when it became a replica or was promoted, or when a lost replica restarted
+  it. That lost replica was in the same partition, or is the one that it replaces.
 - A stage ends only once its condition holds, and the replicas that serve reads change in no other
   way.
 - Once failures stop, rebalancing ends with a placement that resuming does not change.
@@ -200,7 +200,8 @@ class History:
             # A keyspace created in the same change may have given the lost node its position.
             comes = {*now.owner_numbers[partition]} - {*before.owner_numbers[partition]}
             takes_over = bool(lost) and (owner in comes or bool({*was} & {*lost}))
-            is_restarted = began == now.epoch and takes_over
+            is_promoted = before.transfer(partition) is None and owner in now.promoted(partition)
+            is_restarted = began == now.epoch and (takes_over or is_promoted)
             assert began == was.get(owner, now.epoch) or is_restarted, (partition, owner)
             self.begun[partition, owner] = began
 
@@ -226,6 +227,10 @@ class History:
         assert (new.stage, new.since, new.owners) == (TransferStage.HANDING_OVER, now.epoch, was)
         for owner in before.pending_replicas(partition):
             assert self.nodes[owner].proven[partition] == now.term(partition, owner)
+        for owner in {each for n in ns for each in row[:n] if each in was[n:]}:
+            # A keyspace that is younger than the transfer has no earlier data.
+            if all(each.generation < old.since for each in before.keyspaces):
+                assert owner in before.pending_replicas(partition)
         for owner in {*row} - {*was, 0}:
             # Otherwise the node has been a replica since before the transfer began.
             assert (

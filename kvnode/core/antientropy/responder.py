@@ -182,7 +182,7 @@ class ExchangeStart(NamedTuple):
     the partition; otherwise 0.
     """
     since: int = 0
-    """If a change of a keyspace's n, r or w waits for this comparison, the value of the epoch
+    """If a change of a keyspace's n, r or w or a promotion waits for this comparison, the result of
     `Comparisons.since` when the comparison began; otherwise 0.
     """
     may_copy: bool = False

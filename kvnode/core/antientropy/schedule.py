@@ -367,10 +367,11 @@ class ExchangeSchedule(Service):
 
         These are the partitions that may be missing writes (unproven) or are not fenced. Unless
         transfers are paused, they also include those that must be compared before a keyspace's new
-        n, r or w takes effect.
+        n, r or w takes effect. The partitions in which this node is promoted are always included.
         """
         holdings = self._holdings
-        more = () if holdings.topology().is_paused else holdings.proofs.comparisons.left
+        comparisons = holdings.proofs.comparisons
+        more = () if comparisons.is_paused else comparisons.left
         return dict.fromkeys((*holdings.proofs.unproven, *holdings.proofs.fences.wanted, *more))
 
     def _gets_hints(self, number: NodeNumber, peer: _Peer) -> bool:
@@ -398,9 +399,7 @@ class ExchangeSchedule(Service):
             nothing = PeerClocks(b"", is_proven=False)
             drops = holdings.node_clock.drops_of(partition)
             root = self.former.root(partition) if view.guest else 0
-            comparisons = holdings.proofs.comparisons
-            is_awaited = not (holdings.topology().is_paused or comparisons.is_done(partition))
-            since = comparisons.since if is_awaited else 0
+            since = holdings.proofs.comparisons.since(partition)
             begun = ExchangeStart(
                 number, view, report, unproven_generation, nothing, drops, root=root, since=since,
                 epoch=holdings.topology().epoch, began_at=self._now,

@@ -12,6 +12,8 @@ a rebalancing. A partition passes through these stages:
 Invariants:
 - All due steps are combined into one epoch.
 - A pending replica that is down blocks only its own partitions.
+- A trade of positions returns to waiting while an owner is down. It could not finish, and it keeps
+  the promoted owner from serving as a fallback node.
 - A node receives as many partitions at once as fit into `TRANSFER_WINDOW_BYTES`, and at least one,
   but none for which it lacks disk space.
 - No partition starts to move while a keyspace's n, r or w is changing.
@@ -43,6 +45,7 @@ from kvnode.core.ring.types import (
     PreferenceList,
     RegionState,
     TransferStage,
+    moved_up,
 )
 
 
@@ -84,6 +87,9 @@ def newcomers(read: PreferenceList, goal: PreferenceList) -> tuple[int, ...]:
 def _end_stages(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None:
     for transfer in topology.transfers:
         partition = transfer.partition
+        if topology.promoted(partition) and not all(map(view.is_reporting, rows.read[partition])):
+            rows.goals.setdefault(partition, rows.moving.pop(partition).owners)
+            continue
         if view.unproven(topology, partition):
             continue
         if transfer.stage is TransferStage.HANDING_OVER:
@@ -102,7 +108,7 @@ class BlockReason(Enum):
     """The reason why a partition cannot start to move."""
 
     AWAY = auto()
-    """A new replica is unreachable."""
+    """A new replica, or an owner that the transfer needs, is unreachable."""
     NO_ROOM = auto()
     """A new replica has too little free disk space."""
     BUSY = auto()
@@ -133,8 +139,16 @@ class TransferStarter:
         self._copy_bytes = copy_bytes
         self._filling = Counter(filling)
 
-    def obstacle(self, newcomers: Iterable[int]) -> TransferBlocker | None:
-        """Return what blocks a transfer to these nodes, or None if it can start."""
+    def obstacle(
+        self, newcomers: Iterable[int], *, sources: Iterable[int] = ()
+    ) -> TransferBlocker | None:
+        """Return what blocks a transfer to these nodes, or None if it can start.
+
+        `sources` are the owners without which the transfer could not finish.
+        """
+        for number in sources:
+            if not self._view.is_reporting(number):
+                return TransferBlocker(number, BlockReason.AWAY)
         for number in newcomers:
             if not self._view.is_reporting(number):
                 return TransferBlocker(number, BlockReason.AWAY)
@@ -190,8 +204,9 @@ def openings(
             # The first position of the target preference list is vacant. Wait until a node joins
             # that can take that position.
             continue
-        new = newcomers(read, leg.owners)
-        obstacle = beginnings.obstacle(new)
+        promoted = () if rows.is_same(read, leg.owners) else moved_up(read, leg.owners)
+        new = promoted or newcomers(read, leg.owners)
+        obstacle = beginnings.obstacle(new, sources=read if promoted else ())
         if obstacle is None:
             beginnings.begin(new)
         yield partition, leg, obstacle

@@ -27,7 +27,7 @@ from collections.abc import Iterable
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.keyspaces.comparisons import has_compared_enough
+from kvnode.core.ring.keyspaces.comparisons import has_compared_enough, without_promotions
 from kvnode.core.ring.topology import Topology
 
 FENCES = b"fences"
@@ -46,6 +46,7 @@ class Fences:
     def __init__(self, number: NodeNumber, topology: Topology, store_id: int = 0) -> None:
         self._number = number
         self._store_id = store_id
+        self._topology = topology
         self._unfenced: dict[Partition, int] = {}
         """For each unfenced partition, a number that changes whenever it is unfenced again."""
         self._compared: dict[Partition, dict[NodeNumber, bool]] = {}
@@ -101,6 +102,7 @@ class Fences:
 
     def follow(self, topology: Topology) -> None:
         """Apply a new topology, which can name this store and change the replicas to compare."""
+        self._compared = without_promotions(self._compared, self._topology, topology)
         self._topology = topology
         member = topology.by_number(self._number)
         self.is_named = member is not None and member.voter == self._store_id

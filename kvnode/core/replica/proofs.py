@@ -25,7 +25,11 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.fences import Fences
-from kvnode.core.ring.keyspaces.comparisons import Comparisons, has_compared_enough
+from kvnode.core.ring.keyspaces.comparisons import (
+    Comparisons,
+    has_compared_enough,
+    without_promotions,
+)
 from kvnode.core.ring.keyspaces.replication_change import new_to
 from kvnode.core.ring.topology import Topology
 
@@ -116,7 +120,7 @@ class UnprovenPartitions:
 
     def has_all(self, partition: Partition) -> bool:
         """Return whether this node has caught up on a partition, and has also completed the
-        anti-entropy comparisons required by a pending change of a keyspace's n, r or w.
+        anti-entropy comparisons required by its promotion or a change of a keyspace's n, r or w.
 
         Once conditional writes are enabled, the partition must also be fenced.
         """
@@ -161,9 +165,11 @@ class UnprovenPartitions:
     def terms(self, topology: Topology) -> Iterable[tuple[Partition, int]]:
         """Yield (partition, epoch) for each partition of which this node became a replica after the
         cluster was created. The epoch is that of the topology which made the change.
+
+        A running promotion is left to `gains`, so that the node stays proven for its keyspaces.
         """
         for partition, owner, epoch in topology.terms:
-            if owner == self._number:
+            if owner == self._number and owner not in topology.promoted(partition):
                 yield Partition(partition), epoch
 
     def gains(self, topology: Topology) -> Iterable[tuple[Partition, int]]:
@@ -172,9 +178,13 @@ class UnprovenPartitions:
         """
         for partition, epoch in new_to(topology, self._number):
             yield Partition(partition), epoch
+        for partition in (transfer.partition for transfer in topology.transfers):
+            if self._number in topology.promoted(partition):
+                yield Partition(partition), topology.term(partition, self._number)
 
     def follow(self, topology: Topology) -> None:
         """Apply a new topology, which can change the owners that this node must catch up with."""
+        self._compared = without_promotions(self._compared, self._topology, topology)
         self._topology = topology
         self.comparisons.follow(topology)
         self.fences.follow(topology)

@@ -35,6 +35,7 @@ from kvnode.core.ring.types import (
     PreferenceList,
     ReplicationSettings,
     TransferStage,
+    moved_up,
 )
 from kvproto.formatting import count, listed, size
 
@@ -154,7 +155,7 @@ def _lists_before_and_after(
 
 
 def _detours(after: Topology) -> Counter[int]:
-    """Count the further replicas that each node receives because a move takes several transfers."""
+    """Count the further replicas that each node receives because owners change their positions."""
     lists, extra = PreferenceLists(after, after.epoch), Counter[int]()
     router = Router(after, lists)
     for partition in [each for each in lists.goals if after.transfer(each) is None]:
@@ -162,6 +163,8 @@ def _detours(after: Topology) -> Counter[int]:
         while not is_last:
             owners, is_last = router.next_leg(partition)
             received.update(each for each in owners if each not in lists.read[partition])
+            if not lists.is_same(lists.read[partition], owners):
+                received.update(moved_up(lists.read[partition], owners))
             lists.read[partition] = owners
         extra += received - Counter(each for each in lists.read[partition] if each not in first)
     return extra

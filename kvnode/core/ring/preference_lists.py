@@ -5,9 +5,9 @@ target list.
 
 Invariants:
 - A member's term begins in the epoch that makes it a replica of a partition, and ends when it stops
-  being one.
-- An owner never moves up to a position that adds a keyspace whose data it lacks, because it would
-  be trusted for that keyspace at once.
+  being one. A promotion to an earlier position begins a new term.
+- An owner moves up to a position that adds a keyspace only as a pending replica, because it would
+  otherwise be trusted for that keyspace at once.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from kvnode.core.ring.types import (
     TargetReplicas,
     Transfer,
     TransferStage,
+    moved_up,
 )
 
 
@@ -143,6 +144,8 @@ def terms_after(
             if owner not in holds:
                 terms.pop((partition, owner), None)
         terms |= {(partition, owner): epoch for owner in holds if owner not in held}
+        if now is not None and (now.stage, now.since) == (TransferStage.FILLING, epoch):
+            terms |= {(partition, owner): epoch for owner in moved_up(lists[1], now.owners)}
     return tuple(OwnerTerm(*place, began) for place, began in sorted(terms.items()))
 
 

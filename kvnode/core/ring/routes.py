@@ -6,9 +6,14 @@ racks require such a move, the owner therefore leaves the list in one transfer, 
 replica in a later one. Its old position goes to a node of the target list, or else to a *spare*
 node, which holds it only meanwhile.
 
+If there is no spare node, the owners trade positions in one transfer. An owner that moves up is
+*promoted*: it is a pending replica of the keyspaces that it gains, and keeps serving the others.
+It catches up with every other owner (kvnode.core.ring.keyspaces.comparisons), because one that
+moves down deletes its copy afterwards. A trade therefore waits while any owner is down, which a
+detour does not.
+
 Invariants:
-- Each transfer is an ordinary one: it vacates no position, and every owner that stays keeps its
-  keyspaces.
+- No transfer vacates a position. Except in a trade, every owner that stays keeps its keyspaces.
 - Each transfer but the last fills a position permanently or removes a misplaced owner,
   so every route ends.
 
@@ -71,7 +76,7 @@ class Router:
         moves += [(at, number) for at in misplaced for number in self._spares(partition, read[at])]
         options = [(*read[:at], number, *read[at + 1 :]) for at, number in moves]
         if not options:
-            return Leg(direct, is_last=True)
+            return Leg(goal, is_last=True)  # The owners trade positions.
         best = min(options, key=lambda owners: self._racks_lost(read, owners))
         return Leg(best, is_last=best == goal)
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvnode.core.ring.assignment.components import by_region, connected
+from kvnode.core.ring.assignment.placement import Splitting
 from kvnode.core.ring.assignment.positions import with_even_positions, with_racks_first
 from kvnode.core.ring.assignment.regions import assign_regions
 from kvnode.core.ring.errors import InvalidChange
@@ -67,7 +68,7 @@ def with_targets(topology: Topology, membership: MembershipEditor, epoch: int) -
             if not membership.accepts_loss:
                 _check_losses(topology, membership.lost)
             terms |= _replace_lost(lists, membership.lost, wanted, refill)
-        _set_targets(lists, wanted, membership.members)
+        _set_targets(lists, wanted, membership)
     return lists.built(
         members=membership.members,
         next_number=membership.next_number,
@@ -128,6 +129,7 @@ def _wanted(
         partitions=topology.partitions,
         replicas=topology.replicas,
         splitting=membership.splitting,
+        has_smaller_n=topology.has_smaller_n,
     )
     if membership.only_regroups and all(
         len(found) <= len(groups[name]) for name, found in by_region(wanted, region_of).items()
@@ -144,15 +146,17 @@ def _renamed(owners: PreferenceList, replacements: Mapping[int, int]) -> Prefere
 
 
 def _set_targets(
-    lists: PreferenceLists, wanted: Sequence[PreferenceList], members: Sequence[Member]
+    lists: PreferenceLists, wanted: Sequence[PreferenceList], membership: MembershipEditor
 ) -> None:
     """Set each partition's target preference list to its wanted owners.
 
     Raises:
         InvalidChange: The first position of a list would be vacant.
     """
-    rack_of = {member.number: member.rack for member in members}
-    has_spare = sum(member.owns for member in members) > len(wanted[0])
+    rack_of = {member.number: member.rack for member in membership.members}
+    has_spare = sum(member.owns for member in membership.members) > len(wanted[0])
+    # A promoted owner of a version before 0.5.0 would stop serving reads until it has caught up.
+    may_reorder = has_spare or membership.splitting is not Splitting.NEVER
     for partition, owners in enumerate(wanted):
         read, end = lists.read[partition], lists.end(partition)
         if any(number not in owners and number not in read for number in end):
@@ -165,8 +169,7 @@ def _set_targets(
             raise InvalidChange(f"{text}: add a node first")
         if lists.keeps_positions and VACANT not in goal:
             spread = with_racks_first(goal, end, rack_of)
-            # Two owners can trade keyspaces only while a third node holds one of their positions.
-            if has_spare or {*goal} != {*end} or lists.is_same(spread, end):
+            if may_reorder or {*goal} != {*end} or lists.is_same(spread, end):
                 goal = spread
         if goal == end:
             lists.goals.pop(partition, None)
@@ -209,7 +212,10 @@ def _check_losses(topology: Topology, lost: Mapping[int, Member]) -> None:
 
 def _is_at_risk(topology: Topology, partition: int, lost: Mapping[int, Member]) -> bool:
     owners = topology.owner_numbers[partition]
-    unsure = {VACANT, *lost, *topology.pending_replicas(partition)}
+    # A promoted owner has all the data of its current position.
+    promoted = topology.promoted(partition)
+    pending = [each for each in topology.pending_replicas(partition) if each not in promoted]
+    unsure = {VACANT, *lost, *pending}
     quorums = [Quorum(owners[: keyspace.n], keyspace.w) for keyspace in topology.keyspaces]
     regional = region_quorums(topology, owners)
     for region in topology.regions:

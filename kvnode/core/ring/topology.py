@@ -17,10 +17,10 @@ from typing import Final
 
 from kvnode.core.ring.assignment.components import by_region
 from kvnode.core.ring.assignment.ownership import Owners
-from kvnode.core.ring.assignment.placement import place_nested
+from kvnode.core.ring.assignment.placement import any_smaller, place_nested
 from kvnode.core.ring.assignment.regions import assign_regions
 from kvnode.core.ring.types import DEFAULT_REGION as DEFAULT_REGION
-from kvnode.core.ring.types import VACANT, PreferenceList
+from kvnode.core.ring.types import VACANT, PreferenceList, moved_up
 from kvnode.core.ring.types import AppliedChange as AppliedChange
 from kvnode.core.ring.types import Consistency as Consistency
 from kvnode.core.ring.types import DroppedKeyspace as DroppedKeyspace
@@ -236,6 +236,11 @@ class Topology:
         """
         return max(keyspace.copies for keyspace in self.keyspaces)
 
+    @property
+    def has_smaller_n(self) -> bool:
+        """Whether some keyspace has several replicas, but fewer than another keyspace."""
+        return any_smaller((keyspace.copies for keyspace in self.keyspaces), self.replicas)
+
     def owners(self, partition: int, n: int) -> MemberList:
         """Return the first `n` owners of a partition, or fewer if there are too few nodes.
 
@@ -284,6 +289,16 @@ class Topology:
             return ()
         is_new = transfer.stage is TransferStage.FILLING
         nodes = _present(transfer.owners if is_new else self.owner_numbers[partition])
+        return tuple(each for each in nodes if self.term(partition, each) >= transfer.since)
+
+    def promoted(self, partition: int) -> PreferenceList:
+        """Return the pending replicas that already own a partition, and are receiving the keyspaces
+        of an earlier position (kvnode.core.ring.routes).
+        """
+        transfer = self._moving.get(partition)
+        if transfer is None or transfer.stage is not TransferStage.FILLING:
+            return ()
+        nodes = moved_up(self.owner_numbers[partition], transfer.owners)
         return tuple(each for each in nodes if self.term(partition, each) >= transfer.since)
 
     def predecessor(self, partition: int, pending: int) -> int:
@@ -391,6 +406,7 @@ class Topology:
                 by_region(self.owner_numbers, self.region_of),
                 partitions=self.partitions,
                 replicas=self.replicas,
+                has_smaller_n=self.has_smaller_n,
             ),
         )
 

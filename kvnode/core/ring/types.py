@@ -18,6 +18,13 @@ DEFAULT_REGION: Final = "default"
 """The region of a member that names none."""
 
 
+def moved_up(old: PreferenceList, new: PreferenceList) -> PreferenceList:
+    """Return the owners with an earlier position in `new`, if it only reorders `old`."""
+    if old == new or {*old} != {*new}:
+        return ()
+    return tuple(each for at, each in enumerate(new) if each != VACANT and at < old.index(each))
+
+
 class Consistency(StrEnum):
     """The replicas for which a request waits. With one region, all levels are the same."""
 

@@ -4,28 +4,35 @@ The yardstick is each node's share in a cluster without groups (`ownership.share
 *even* if it can hold its portion of the partitions in as many racks as the cluster offers, with no
 node more than 5 % above its limit.
 
-A node's limit is normally its share. The exception is a *roomy* rack: its nodes have equal weights,
-and less load for their weight than the busiest nodes, because the rack rule withholds replicas from
-them. In three racks of 4, 4 and 5 nodes, for example, only one group of all 13 could give each node
-of the third rack a fifth of the partitions, and the other eight would still hold a quarter. A node
-of a roomy rack may therefore be as busy as the busiest nodes, and hold between a third of its
-share and twice its share.
+A node's limit is normally its share. The exception is a *roomy* rack: its nodes have less load for
+their weight than the busiest nodes, because the rack rule withholds replicas from them. In three
+racks of 4, 4 and 5 nodes, for example, only one group of all 13 could give each node of the third
+rack a fifth of the partitions, and the other eight would still hold a quarter. A node of a roomy
+rack may therefore be as busy as the busiest nodes, and hold between a third of its share and twice
+its share. A node that is heavier than others of its rack must get nearly its whole share, or else
+its weight would have no effect.
 
 With fewer racks than replicas, a keyspace whose n is the number of racks has one replica in each
 rack. A node that is alone in its rack within its group holds all of that group's part of such a
-keyspace. The keyspace can be created at any time and moves no data, so every group must be able to
-hold it with no node more than 30 % above the busiest nodes of a cluster without groups.
+keyspace. If keyspaces with a smaller n exist, every group must therefore be able to hold one with
+no node more than 30 % above the busiest nodes of a cluster without groups. With two racks, that
+rules out groups of three.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from fractions import Fraction
 from typing import Final, NamedTuple
 
 from kvnode.core.ring.assignment.components import Group
-from kvnode.core.ring.assignment.ownership import WEIGHT_STEPS, Candidate, shares, weight_in_steps
+from kvnode.core.ring.assignment.ownership import (
+    WEIGHT_STEPS,
+    Candidate,
+    by_rack,
+    shares,
+    weight_in_steps,
+)
 
 OVERLOAD: Final = 1.05
 """The factor by which a group may load a node above its limit."""
@@ -33,6 +40,8 @@ _PREFIX_OVERLOAD: Final = 1.3
 """The same factor for a keyspace that has one replica in each rack, and fewer than others."""
 _CROWDING_MAX: Final = 3.0
 """The factor by which a group may load the nodes of a roomy rack below their shares."""
+_HEAVY_CROWDING_MAX: Final = 1.15
+"""The same factor if the group has one of that rack's heavier nodes."""
 
 
 class GroupNode(NamedTuple):
@@ -46,8 +55,11 @@ class GroupNode(NamedTuple):
 class LoadModel:
     """The load that each member can carry, in replicas per partition of the cluster."""
 
-    def __init__(self, members: Sequence[Candidate], replicas: int) -> None:
-        """Compute the limits of these members, of which there are at least `replicas`."""
+    def __init__(self, members: Sequence[Candidate], replicas: int, *, has_smaller_n: bool) -> None:
+        """Compute the limits of these members, of which there are at least `replicas`.
+
+        `has_smaller_n` is whether some keyspace has several replicas, but fewer than `replicas`.
+        """
         self.replicas = replicas
         self.rack_of = {member.number: member.rack for member in members}
         self.weight = {member.number: member.weight for member in members}
@@ -55,27 +67,28 @@ class LoadModel:
         share = shares(members, partitions=1, replicas=replicas)
         steps = {member.number: weight_in_steps(member.weight) for member in members}
         busiest = max(share[number] / steps[number] for number in share)
-        weight_of_rack = {rack: steps[number] for number, rack in self.rack_of.items()}
-        exact_racks = {
-            rack
-            for number, rack in self.rack_of.items()
-            if steps[number] != weight_of_rack[rack] or share[number] == busiest * steps[number]
-        }
+        exact_racks = {self.rack_of[n] for n in share if share[n] == busiest * steps[n]}
         exact = {n: x for n, x in share.items() if self.rack_of[n] in exact_racks}
         total = sum(exact.values())
         self._portion = {number: exact.get(number, Fraction()) / total for number in share}
         self._rough_portion = {number: float(x) for number, x in self._portion.items()}
-        sizes = Counter(self.rack_of.values())
-        self._roomy = {n: 1 / sizes[rack] for n, rack in self.rack_of.items() if n not in exact}
+        self._roomy: dict[int, float] = {}
         """For each node of a roomy rack, its fraction of that rack's replicas."""
+        self._heavy: set[int] = set()
+        """The nodes of roomy racks that are heavier than some other node of their rack."""
+        racks = by_rack(self.rack_of)
+        for inside in (nodes for rack, nodes in racks.items() if rack not in exact_racks):
+            whole, lightest = sum(share[n] for n in inside), min(steps[n] for n in inside)
+            self._roomy |= {number: float(share[number] / whole) for number in inside}
+            self._heavy |= {number for number in inside if steps[number] > lightest}
         self._limit = {
             number: float(exact.get(number) or min(busiest * steps[number], 2 * x))
             for number, x in share.items()
         }
         self._prefix_limit: dict[int, float] = {}
         """The limits for a keyspace with one replica in each rack, if others have more replicas."""
-        if 1 < self._racks < replicas:
-            totals = dict.fromkeys(sizes, 0.0)
+        if has_smaller_n and 1 < self._racks < replicas:
+            totals = dict.fromkeys(racks, 0.0)
             for number, limit in self._limit.items():
                 totals[self.rack_of[number]] += limit
             scale = _PREFIX_OVERLOAD / OVERLOAD / min(totals.values())
@@ -104,18 +117,24 @@ class LoadModel:
             for number in group:
                 prefix[self.rack_of[number]] += self._prefix_limit[number] / portion
             missing = max(missing, self._racks - sum(min(1.0, x) for x in prefix.values()))
-        idle = max(0.0, self.crowding(group) - _CROWDING_MAX)
+        heavy = {self.rack_of[number] for number in self._heavy.intersection(group)}
+        idle = 0.0
+        for rack, factor in self._crowding_by_rack(group).items():
+            idle = max(idle, factor - (_HEAVY_CROWDING_MAX if rack in heavy else _CROWDING_MAX))
         return (max(0.0, missing) + idle / _CROWDING_MAX) * portion
 
     def crowding(self, group: Group) -> float:
         """Return the largest factor by which a roomy rack's nodes stay below their shares."""
+        return max(self._crowding_by_rack(group).values(), default=0.0)
+
+    def _crowding_by_rack(self, group: Group) -> dict[str, float]:
         racks: dict[str, float] = {}
         for number in group:
             if number in self._roomy:
                 rack = self.rack_of[number]
                 racks[rack] = racks.get(rack, 0.0) + self._roomy[number]
         portion = sum(map(self._rough_portion.__getitem__, group))
-        return round(max(racks.values()) / portion, 3) if racks and portion else 0.0
+        return {rack: round(held / portion, 3) for rack, held in racks.items()} if portion else {}
 
     def nodes(self, group: Group) -> list[GroupNode]:
         """Return a group's nodes, with weights in proportion to their limits."""

@@ -150,17 +150,19 @@ class Grouper:
         """Rank a merge; lower is better.
 
         Among otherwise equal partners the largest wins. It is the next to split, so most groups
-        keep the smallest size.
+        keep the smallest size. The rest of a group takes a node only from a full group, or if it
+        must, because merging with a small group moves a quarter less data.
         """
         union = _union(group, partner)
         if shortfall := self._shortfall(union):
             return 1, round(shortfall - self._shortfall(partner), 9), len(partner)
         parts = self._split(union) if may_split else [union]
+        prefers_split = len(group) == 1 or len(partner) >= 2 * self._size - 1
         return (
             0,
             self._excess(parts) - self._excess([partner]),
             not self._shortfall(partner),
-            -len(parts),
+            -len(parts) if prefers_split else len(parts),
             max(map(self._model.crowding, parts)),
             -len(partner),
         )

@@ -132,7 +132,7 @@ def shares(members: Sequence[Candidate], *, partitions: int, replicas: int) -> d
     weights = {member.number: weight_in_steps(member.weight) for member in members}
     whole = dict.fromkeys(weights, partitions)
     alone = _fill(weights, partitions * width, high=whole)
-    racks = _by_rack({member.number: member.rack for member in members})
+    racks = by_rack({member.number: member.rack for member in members})
     enough = len(racks) >= width
     rack_share = _fill(
         {rack: sum((alone[n] for n in inside), Fraction()) for rack, inside in racks.items()},
@@ -151,7 +151,8 @@ def weight_in_steps(weight: float) -> Fraction:
     return Fraction(max(1, round(weight * WEIGHT_STEPS)))
 
 
-def _by_rack(rack_of: Mapping[int, str]) -> dict[str, list[int]]:
+def by_rack(rack_of: Mapping[int, str]) -> dict[str, list[int]]:
+    """Return the numbers of each rack's nodes."""
     racks: dict[str, list[int]] = {}
     for number, rack in rack_of.items():
         racks.setdefault(rack, []).append(number)
@@ -195,7 +196,7 @@ def _quotas(
     owned = dict.fromkeys(share, 0)
     for number in chain.from_iterable(old):
         owned[number] += 1
-    racks = _by_rack({member.number: member.rack for member in members})
+    racks = by_rack({member.number: member.rack for member in members})
     rack_quota = rounded(
         {rack: sum((share[n] for n in inside), Fraction()) for rack, inside in racks.items()},
         partitions * min(replicas, len(members)),
@@ -307,7 +308,7 @@ def _assign_to_nodes(
         for rack, count in rack_counts[partition].items():
             demand[rack][partition] = count
     lists: list[list[int]] = [[] for _ in old]
-    for rack, inside in _by_rack(rack_of).items():
+    for rack, inside in by_rack(rack_of).items():
         quota = {number: node_quota[number] for number in inside}
         table = AllocationTable(demand[rack], quota, salt=inside[0])
         table.fill({p: [n for n in old[p] if rack_of[n] == rack] for p in demand[rack]})

@@ -16,7 +16,7 @@ See docs/decisions/0002-ownership.md.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from itertools import chain
 from typing import Final
@@ -59,6 +59,7 @@ def place(
     partitions: int,
     replicas: int,
     splitting: Splitting = Splitting.ON_GROWTH,
+    has_smaller_n: bool = False,
 ) -> Owners:
     """Return the owners of every partition.
 
@@ -69,11 +70,12 @@ def place(
         partitions: The number of partitions.
         replicas: The number of owners for each partition, if there are that many members.
         splitting: When to split a region that is one group.
+        has_smaller_n: Whether some keyspace has several replicas, but fewer than `replicas`.
     """
     if not _is_divisible(len(members), partitions, replicas):
         return assign(previous, members, partitions=partitions, replicas=replicas)
     members = sorted(members, key=lambda member: member.number)
-    model = LoadModel(members, replicas)
+    model = LoadModel(members, replicas, has_smaller_n=has_smaller_n)
     owners = tuple(previous) or ((),) * partitions
     for _ in range(_ROUNDS_MAX):
         before = owners
@@ -101,20 +103,30 @@ def place_nested(members: Sequence[Candidate], ns: Collection[int], *, partition
     """
     longest = max(ns)
     usual = min((n for n in ns if n >= _USUAL_N), default=longest)
-    owners = place((), members, (), partitions=partitions, replicas=usual)
+
+    def placed(previous: Owners, groups: Sequence[Group], n: int) -> Owners:
+        smaller = any_smaller(ns, n)
+        return place(
+            previous, members, groups, partitions=partitions, replicas=n, has_smaller_n=smaller
+        )
+
+    owners = placed((), (), usual)
     numbers = {member.number for member in members}
     if usual == longest:
         return owners
     if not _is_divisible(len(members), partitions, usual) or len(connected(owners, numbers)) == 1:
-        return place((), members, (), partitions=partitions, replicas=longest)
+        return placed((), (), longest)
     owners = widen(
         owners, members, wider_groups(owners, members, replicas=longest), replicas=longest
     )
-    even = place(
-        owners, members, connected(owners, numbers), partitions=partitions, replicas=longest
-    )
+    even = placed(owners, connected(owners, numbers), longest)
     owned, due = Counter(chain(*owners)), Counter(chain(*even))
     return owners if all(owned[n] <= OVERLOAD * due[n] + 1 for n in owned) else even
+
+
+def any_smaller(ns: Iterable[int], replicas: int) -> bool:
+    """Return `place`'s argument `has_smaller_n` for keyspaces with the replication factors `ns`."""
+    return any(1 < n < replicas for n in ns)
 
 
 def wider_groups(
@@ -127,7 +139,8 @@ def wider_groups(
     everyone = tuple(sorted(member.number for member in members))
     if not _is_divisible(len(members), len(lists), replicas):
         return [everyone] * len(lists)
-    groups = Grouper(LoadModel(members, replicas)).joined(connected(lists, {*everyone}))
+    model = LoadModel(members, replicas, has_smaller_n=True)
+    groups = Grouper(model).joined(connected(lists, {*everyone}))
     group_of = {number: group for group in groups for number in group}
     return [next((group_of[n] for n in nodes if n in group_of), groups[0]) for nodes in lists]
 

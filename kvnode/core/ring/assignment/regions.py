@@ -20,11 +20,12 @@ def assign_regions(
     partitions: int,
     replicas: int,
     splitting: Splitting = Splitting.ON_GROWTH,
+    has_smaller_n: bool = False,
 ) -> Owners:
     """Run `place` once per region, and concatenate the results in the order of `regions`.
 
-    `groups` are the current groups of each region. `replicas` applies if there is only one region,
-    in which keyspaces choose their own n.
+    `groups` are the current groups of each region. `replicas` and `has_smaller_n` apply if there is
+    only one region, in which keyspaces choose their own n.
     """
     parts = []
     for region in regions if len(regions) > 1 else [Region(members[0].region, replicas)]:
@@ -39,6 +40,7 @@ def assign_regions(
                     partitions=partitions,
                     replicas=region.replicas,
                     splitting=splitting,
+                    has_smaller_n=has_smaller_n,
                 )
             )
     return tuple(tuple(chain(*lists)) for lists in zip(*parts, strict=True))

@@ -11,7 +11,7 @@ from dataclasses import replace
 from kvnode.core.ring.assignment.ownership import Owners, widen
 from kvnode.core.ring.assignment.placement import wider_groups
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT, Keyspace, PreferenceList
+from kvnode.core.ring.types import VACANT, Keyspace, PreferenceList, TargetReplicas
 
 
 def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topology:
@@ -23,6 +23,7 @@ def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topolog
     if wanted == length:
         return replace(topology, keyspaces=kept)
     if wanted < length:
+        topology = _with_trades_postponed(topology)
         shorter = tuple(nodes[:wanted] for nodes in topology.owner_numbers)
         return _with_lists(topology, kept, shorter, lambda nodes, _: nodes[:wanted])
     owning = [member for member in topology.members if member.owns]
@@ -49,6 +50,22 @@ def with_vacancies_last(topology: Topology) -> Topology:
         return last if all({*last[:n]} - {VACANT} == {*nodes[:n]} - {VACANT} for n in ns) else nodes
 
     return replace(topology, owner_numbers=tuple(map(closed, topology.owner_numbers)))
+
+
+def _with_trades_postponed(topology: Topology) -> Topology:
+    """Return the topology in which the transfers that promote an owner wait to start again.
+
+    A shorter list may no longer include the promoted owner. It must then catch up as a new replica,
+    in a new term.
+    """
+    trades = {each.partition: each.owners for each in topology.transfers}
+    trades = {at: owners for at, owners in trades.items() if topology.promoted(at)}
+    goals = trades | {each.partition: each.owners for each in topology.goals}
+    return replace(
+        topology,
+        transfers=tuple(each for each in topology.transfers if each.partition not in trades),
+        goals=tuple(TargetReplicas(*goal) for goal in sorted(goals.items())),
+    )
 
 
 def _extended(

@@ -117,6 +117,15 @@ def test_heavy_node_gets_its_share_in_a_larger_group():
     assert copies(settled(heavy, SetNode("n1", weight=1))) == pytest.approx([64] * 12, abs=1)
 
 
+@pytest.mark.parametrize("racks", [1, 2, 3, 4])
+def test_heavy_node_changes_at_most_three_groups(racks):
+    before = born(24, racks=racks)
+    after = settled(before, SetNode("n1", weight=2))
+    assert len({*groups(before)["default"]} - {*groups(after)["default"]}) <= 3
+    assert max(sizes(after)) <= 5
+    assert copies(after)[0] == pytest.approx(2 * 768 / 25, rel=0.05)
+
+
 def test_three_racks_keep_small_groups_while_they_grow_one_node_at_a_time():
     topology = born(12, racks=3)
     for number in range(13, 19):

@@ -8,21 +8,20 @@ from itertools import pairwise
 
 import pytest
 
-from kvnode.core.rebalance.steps import is_moving
+from kvnode.core.rebalance.steps import due, is_moving
 from kvnode.core.ring.changes import (
     AddNode,
-    AlterKeyspace,
     CreateKeyspace,
+    DropKeyspace,
     Regroup,
     RemoveNode,
     ReplaceNode,
     SetNode,
-    SteerTransfers,
-    TransferAction,
     changed,
 )
 from kvnode.core.ring.plans import plan
 from kvnode.core.ring.routes import Leg, Router
+from kvnode.core.ring.targets import at_risk
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from tests.support.core.topologies import seen, settled, steps
 from tests.support.scale import scaled
@@ -56,10 +55,12 @@ def checked(topology, change):
     epochs = steps(changed(topology, [change], b""))
     ns = {keyspace.n for keyspace in topology.keyspaces}
     for before, after in pairwise(epochs):
-        for old, new in zip(before.owner_numbers, after.owner_numbers, strict=True):
+        for at, old in enumerate(before.owner_numbers):
+            new, promoted = after.owner_numbers[at], {*before.promoted(at)}
             assert 0 not in new
             for n in ns:
-                assert {*old[:n]} & {*new} == {*new[:n]} & {*old}, (old, new)
+                assert {*new[:n]} & {*old} <= {*old[:n]} | promoted, (old, new)
+                assert promoted or {*old[:n]} & {*new} <= {*new[:n]}, (old, new)
     last = epochs[-1]
     assert not is_moving(last)
     racks = len({member.rack for member in last.members if member.owns})
@@ -90,20 +91,47 @@ def test_node_that_changes_its_rack_trades_positions_through_a_spare_node(racks)
     checked(cluster(racks), SetNode("n3", rack="a"))
 
 
-def test_cluster_without_a_spare_node_keeps_all_replicas_and_is_corrected_by_an_add():
+def trading():
+    """Return three nodes whose owners have begun to trade positions, and one such partition."""
+    topology = steps(changed(cluster("abc", ns=(2, 3)), [SetNode("n3", rack="a")], b""))[1]
+    return topology, topology.transfers[0].partition
+
+
+@pytest.mark.parametrize(("racks", "ns"), [("abc", (3, 2)), ("abc", (2, 1, 3)), ("abcd", (4, 2))])
+def test_owners_trade_positions_if_there_is_no_spare_node(racks, ns):
+    before = cluster(racks, ns)
+    first, second, *_ = before.owners(0, 2)
+    change = SetNode(second.id, rack=first.rack)
+    last = checked(before, change)[-1]
+    pairs = zip(before.owner_numbers, last.owner_numbers, strict=True)
+    gained = sum(len({*new[:2]} - {*old[:2]}) for old, new in pairs)
+    assert plan(before, [change], seen(before)).copies >= gained > 0
+
+
+def test_trade_starts_only_while_every_owner_is_reachable():
+    waiting = changed(cluster("abc"), [SetNode("n3", rack="a")], b"")
+    for node in (1, 2, 3):
+        assert due(waiting, seen(waiting, away=[node])) is None
+
+
+def test_promoted_owner_counts_as_a_copy_when_another_owner_is_lost():
+    topology, partition = trading()
+    assert topology.promoted(partition) == topology.pending_replicas(partition) == (2,)
+    assert at_risk(topology, {3: topology.by_number(3)}) == []
+
+
+def test_promoted_owner_becomes_a_new_replica_if_the_longer_keyspace_is_dropped():
+    topology, partition = trading()
+    again = steps(changed(topology, [DropKeyspace("k3")], b""))
+    assert again[1].term(partition, 2) == again[1].epoch > topology.term(partition, 2)
+    assert spans(again[-1], 2) == {2}
+
+
+def test_owners_trade_no_positions_until_every_member_is_upgraded():
     before = cluster("abc")
-    after = settled(before, SetNode("n3", rack="a"))
-    assert after.owner_numbers == before.owner_numbers
-    grown = checked(after, AddNode("n4", "a:4", "a"))[-1]
-    checked(grown, RemoveNode("n4"))
-
-
-def test_cluster_without_a_spare_node_is_corrected_while_its_keyspaces_have_the_same_n():
-    topology = settled(cluster("abc"), SetNode("n3", rack="a"))
-    raised, lowered = (AlterKeyspace("k2", {"n": n}) for n in (3, 2))
-    for change in (raised, SteerTransfers(TransferAction.RESUME), lowered):
-        topology = settled(topology, change)
-    assert spans(topology, 2) == {2}
+    mixed = settled(changed(before, [SetNode("n3", rack="a")], b"", may_split=False))
+    assert mixed.owner_numbers == before.owner_numbers
+    checked(mixed, Regroup())
 
 
 def test_regroup_corrects_the_racks_after_an_older_node_has_cut_the_routes_short(monkeypatch):
@@ -119,9 +147,15 @@ def test_regroup_corrects_the_racks_after_an_older_node_has_cut_the_routes_short
 
 
 @pytest.mark.parametrize(("racks", "excess"), [("aaabbb", 1.05), ("ab" * 6, 1.05), ("ab" * 5, 1.3)])
-def test_new_cluster_with_two_racks_spreads_a_later_keyspace_of_two_replicas(racks, excess):
-    load = Counter(number for row in cluster(racks).owner_numbers for number in row[:2])
-    assert max(load.values()) <= excess * 512 / len(racks)
+def test_two_racks_spread_a_keyspace_of_two_replicas_more_evenly_if_it_exists_from_the_start(
+    racks, excess
+):
+    later = cluster(racks)
+    fields = {name: getattr(later, name) for name in ("cluster_id", "name", "partitions")}
+    from_start = Topology.initial(**fields, members=later.members, keyspaces=later.keyspaces)
+    for topology, most in ((from_start, excess), (later, 1.52)):
+        load = Counter(number for row in topology.owner_numbers for number in row[:2])
+        assert max(load.values()) <= most * 512 / len(racks)
 
 
 @pytest.mark.parametrize("number", range(scaled(20, soak=2_000)))
@@ -129,7 +163,7 @@ def test_every_prefix_spans_the_racks_after_random_changes(number):
     rng = random.Random(derive(run_seed(), f"routes {number}"))
     ns = rng.choice(((3, 2), (3, 2), (3, 1), (3, 2, 1), (3, 5), (4, 2, 3)))
     names = rng.choice(("ab", "ab", "abc", "abcd"))
-    topology = cluster(rng.choices(names, k=max(ns) + rng.randint(1, 7)), ns, partitions=32)
+    topology = cluster(rng.choices(names, k=max(ns) + rng.randint(0, 7)), ns, partitions=32)
     for _ in range(8):
         node, new, rack = rng.choice(topology.members).id, topology.next_number, rng.choice(names)
         changes = [
@@ -138,6 +172,6 @@ def test_every_prefix_spans_the_racks_after_random_changes(number):
             SetNode(node, weight=rng.choice((0.5, 1, 2))),
             ReplaceNode(node, f"n{new}", f"a:{new}", rack),
         ]
-        if len(topology.members) > max(ns) + 1:
+        if len(topology.members) > max(ns):
             changes += [RemoveNode(node), RemoveNode(node, lost=True, accepts_loss=True)]
         topology = checked(topology, rng.choice(changes))[-1]

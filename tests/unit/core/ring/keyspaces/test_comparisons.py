@@ -38,7 +38,7 @@ def compared_with(
 
 def test_no_exchange_is_required_without_a_replication_change() -> None:
     each = Comparisons(1, three_owners())
-    assert (each.left, each.since, each.is_done(P)) == ((), 0, True)
+    assert (each.left, each.since(P), each.is_done(P)) == ((), 0, True)
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
@@ -76,6 +76,6 @@ def test_new_change_restarts_the_comparisons_and_a_finished_one_needs_none() -> 
     each.follow(replace(topology, epoch=6))
     assert each.is_done(P), "another epoch of the same stage"
     each.follow(filling(ReplicationSettings(3, 1, 3), since=9))
-    assert (each.since, each.is_done(P)) == (9, False)
+    assert (each.since(P), each.is_done(P)) == (9, False)
     each.follow(three_owners())
     assert each.left == ()
