@@ -153,6 +153,7 @@ class Running:
             distance_us=plan.distance_us,
             keyspaces=plan.keyspaces,
             is_ungrouped=plan.is_ungrouped,
+            racks=plan.racks,
             limits=Limits(**plan.limits),  # type: ignore[arg-type]
         )
         self.world.watch.is_unsafe = plan.is_unsafe

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from kvnode.core.ring.topology import Durability, Keyspace, Resolve
-from tests.sim.workloads import group_plans, knobs, mishaps, sickness_plans
+from tests.sim.workloads import group_plans, knobs, mishaps, rack_plans, sickness_plans
 from tests.sim.workloads.cleanup_plans import with_counter_cleanup
 from tests.sim.workloads.clock_plans import LIVENESS_US, split_of, with_wrong_clocks
 from tests.sim.workloads.conditional_plans import with_conditional_calls
@@ -43,7 +43,9 @@ CLOCK_SEEDS = 60_000_000_000
 SICKNESS_SEEDS = 70_000_000_000
 """The first seed whose liveness phase has a sick node."""
 GROUP_SEEDS = 80_000_000_000
-"""The first seed whose cluster has groups that split and merge. All higher seeds are such."""
+"""The first seed whose cluster has groups that split and merge."""
+RACK_SEEDS = 90_000_000_000
+"""The first seed whose cluster has racks that change. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -143,7 +145,7 @@ def generate(
     safety_us = chance.choice(_SAFETY_S) * _SECOND_US
     liveness_us = chance.choice((0, 8, 12)) * _SECOND_US
     if seed >= GROUP_SEEDS:
-        nodes = group_plans.nodes_of(seed)
+        nodes = len(rack_plans.racks_of(seed)) if seed >= RACK_SEEDS else group_plans.nodes_of(seed)
         safety_us, liveness_us = min(safety_us, 8 * _SECOND_US), min(liveness_us, 8 * _SECOND_US)
     elif seed >= SICKNESS_SEEDS:
         nodes, liveness_us = sickness_plans.nodes_of(seed), 0
@@ -175,6 +177,8 @@ def generate(
         drains=random.Random(f"{seed} drains").random() < _DRAINS,
         is_unsafe=is_unsafe,
     )
+    if seed >= RACK_SEEDS:
+        return rack_plans.with_racks(plan)
     if seed >= GROUP_SEEDS:
         return group_plans.with_groups(plan)
     if seed >= SICKNESS_SEEDS:
@@ -196,8 +200,8 @@ def seeds_from(first: int) -> Iterator[int]:
     """Yield the seeds from `first` on, with the seeds of the other kinds of plan in between.
 
     A conditional plan follows every second seed. Plans of counter cleanup, of typed keys, of the
-    change feed, with regions, with wrong clocks, with a sick node and with groups follow every
-    eighth.
+    change feed, with regions, with wrong clocks, with a sick node, with groups and with racks
+    follow every eighth.
     """
     for number, seed in enumerate(itertools.count(first)):
         yield seed
@@ -211,6 +215,7 @@ def seeds_from(first: int) -> Iterator[int]:
             yield CLOCK_SEEDS + seed
             yield SICKNESS_SEEDS + seed
             yield GROUP_SEEDS + seed
+            yield RACK_SEEDS + seed
 
 
 def _setting(
@@ -293,14 +298,17 @@ def _core(seed: int, nodes: int) -> tuple[tuple[int, ...], bool]:
 
 
 def _spaces(seed: int, nodes: int) -> tuple[_Space, ...]:
+    if seed >= RACK_SEEDS:
+        ns = rack_plans.replication_factors(seed)
+        return tuple(_space(seed, number, (n,)) for number, n in enumerate(ns))
     chance = random.Random(f"{seed} keyspaces")
     count = chance.choice((1, 1, 1, 2, 3))
-    return tuple(_space(seed, number, nodes) for number in range(count))
+    return tuple(_space(seed, number, range(nodes + 1)) for number in range(count))
 
 
-def _space(seed: int, number: int, nodes: int) -> _Space:
+def _space(seed: int, number: int, ns: Container[int]) -> _Space:
     chance = random.Random(f"{seed} keyspace {number}")
-    allowed = {sizes: weight for sizes, weight in _QUORUMS.items() if sizes[0] <= nodes}
+    allowed = {sizes: weight for sizes, weight in _QUORUMS.items() if sizes[0] in ns}
     n, r, w = chance.choices(list(allowed), list(allowed.values()))[0]
     kind = chance.choice(list(_MIXES))
     resolve = chance.choice(_RESOLVES.get(kind, tuple(Resolve)))

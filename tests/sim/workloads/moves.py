@@ -34,6 +34,7 @@ from kvnode.core.ring.membership import (
 )
 from kvnode.core.ring.types import Consistency
 from tests.sim.checks.invariants import unmade
+from tests.sim.workloads.plan import rack_of
 from tests.sim.world.atlas import Atlas
 from tests.sim.world.host import Host
 
@@ -76,7 +77,7 @@ class Operator:
         region = self._world.regions[node]
         match what:
             case "add":
-                return self._request_join(lambda new: (_added(new, region, weight),), chance)
+                return self._request_join(lambda new: (self._added(new, region, weight),), chance)
             case "add_three":
                 return self._add_three(region, chance)
             case "regroup":
@@ -87,11 +88,15 @@ class Operator:
                 return self._request_join(lambda new: (_replaced(name, new),), chance)
             case "swap":
                 both = RemoveNode(name)
-                return self._request_join(lambda new: (both, _added(new, region, weight)), chance)
+                return self._request_join(
+                    lambda new: (both, self._added(new, region, weight)), chance
+                )
             case "lose":
                 return self._lose(node, chance, is_replaced=args["is_replaced"])
             case "weigh":
                 self.request_change(chance, SetNode(name, weight=weight))
+            case "rack":
+                self.request_change(chance, SetNode(name, rack=args["rack"]))
             case "alter":
                 self.request_change(chance, self._alteration(args))
             case "level":
@@ -181,14 +186,16 @@ class Operator:
         """Add three nodes in one change, so that they can form a group."""
         if self._world.strangers or (self._joining is not None and not self._joining.is_over):
             return False
-        nodes = tuple(_added(new, region) for new in self._world.add_strangers(3))
+        nodes = tuple(self._added(new, region) for new in self._world.add_strangers(3))
         return self._request_join(lambda _: nodes, chance)
 
     def _add_region(self, chance: random.Random) -> bool:
         """Add the region "new", with one replica on each of its nodes."""
         if self._world.strangers or (self._joining is not None and not self._joining.is_over):
             return False
-        nodes = [_added(new, "new") for new in self._world.add_strangers(chance.choice((2, 3)))]
+        nodes = [
+            self._added(new, "new") for new in self._world.add_strangers(chance.choice((2, 3)))
+        ]
         return self._request_join(lambda _: (AddRegion("new", len(nodes)), *nodes), chance)
 
     def _remove_region(self, region: str, chance: random.Random, *, is_lost: bool) -> bool:
@@ -233,7 +240,7 @@ class Operator:
         if len(wanted) < 2:
             wanted = {topology.members[0].region: topology.replicas}
         if short := [region for region, count in wanted.items() if owners[region] < count]:
-            self._request_join(lambda new: (_added(new, short[0]),), chance, tries=0)
+            self._request_join(lambda new: (self._added(new, short[0]),), chance, tries=0)
             self._world.later(_LOOK_US, lambda: self._have_enough(chance))
 
     def _request_join(
@@ -260,13 +267,13 @@ class Operator:
         )
         return True
 
+    def _added(self, new: Host, region: str, weight: float = 1.0) -> AddNode:
+        rack = rack_of(new.number, self._world.racks)
+        return AddNode(f"n{new.number}", f"sim:{new.number}", rack, weight, region=region)
+
     def _next_id(self) -> bytes:
         self._request_count += 1
         return b"asked %d" % self._request_count
-
-
-def _added(new: Host, region: str, weight: float = 1.0) -> AddNode:
-    return AddNode(f"n{new.number}", f"sim:{new.number}", weight=weight, region=region)
 
 
 def _replaced(node: str, new: Host, *, lost: bool = False) -> ReplaceNode:

@@ -98,6 +98,8 @@ class Plan:
     seed: int
     nodes: int
     regions: Layout = ()
+    racks: str = ""
+    """One letter for each node's rack. The sequence repeats for nodes that join later."""
     distance_us: int = 0
     """The further delay of a frame between two regions."""
     keyspaces: tuple[Keyspace, ...]
@@ -157,6 +159,8 @@ class Plan:
             del data["wrong_clocks"], data["wrong_ahead_ms"], data["wrong_restart"]
         if not self.sickness:
             del data["sickness"]
+        if not self.racks:
+            del data["racks"]
         if not self.is_ungrouped:
             del data["is_ungrouped"]
         for keyspace in data["keyspaces"]:
@@ -200,6 +204,11 @@ class Plan:
             operations=tuple(item for item in self.operations if keeps(item.id)),
             faults=tuple(item for item in self.faults if keeps(item.id)),
         )
+
+
+def rack_of(number: int, racks: str) -> str:
+    """Return the rack in which a node starts, given `Plan.racks`."""
+    return racks and racks[(number - 1) % len(racks)]
 
 
 def _lines(items: list[dict[str, Any]]) -> str:

@@ -50,7 +50,7 @@ from tests.sim.checks.checker import Watch
 from tests.sim.checks.story import Broken, Stories
 from tests.sim.checks.votes import Votes
 from tests.sim.workloads.passing import Passing
-from tests.sim.workloads.plan import Layout
+from tests.sim.workloads.plan import Layout, rack_of
 from tests.sim.world.front import Front
 from tests.sim.world.host import BIRTH_MS as BIRTH_MS
 from tests.sim.world.host import CLUSTER_KEY as CLUSTER_KEY
@@ -96,6 +96,7 @@ class Cluster:
         regions: Layout = (),
         distance_us: int = 0,
         is_ungrouped: bool = False,
+        racks: str = "",
     ) -> None:
         """Create the cluster. The first of several `keyspaces` is the default for operations."""
         self.seed = seed
@@ -106,7 +107,8 @@ class Cluster:
         self._layout, self._distance_us = regions, distance_us
         self.regions: dict[NodeNumber, str] = {}
         """The region of every node that has ever been a member."""
-        born = _topology(nodes, self.keyspaces, regions)
+        self.racks = racks
+        born = _topology(nodes, self.keyspaces, regions, racks)
         self.born = self.topology = ungrouped(born) if is_ungrouped else born
         """The initial topology, and the newest one that any node has applied."""
         self.epochs: dict[int, Topology] = {}
@@ -283,7 +285,7 @@ class Cluster:
         first = max(self.topology.next_number, *(each + 1 for each in (0, *self.strangers)))
         numbers = range(first, first + count)
         self.trace("strangers", count)
-        filed = _topology(numbers[-1], self.keyspaces, self._layout)
+        filed = _topology(numbers[-1], self.keyspaces, self._layout, self.racks)
         added = {number: Host(self, number, filed=filed) for number in numbers}
         self.strangers |= added
         for host in added.values():
@@ -511,7 +513,9 @@ class Cluster:
         self.watch.fail(name, key, claim)
 
 
-def _topology(nodes: int, keyspaces: Sequence[Keyspace], layout: Layout) -> Topology:
+def _topology(
+    nodes: int, keyspaces: Sequence[Keyspace], layout: Layout, racks: str = ""
+) -> Topology:
     names = [name for name, count, _ in layout for _ in range(count)] or [DEFAULT_REGION]
     members = [
         Member(
@@ -519,6 +523,7 @@ def _topology(nodes: int, keyspaces: Sequence[Keyspace], layout: Layout) -> Topo
             number=number,
             address=f"sim:{number}",
             region=names[(number - 1) % len(names)],
+            rack=rack_of(number, racks),
         )
         for number in range(1, nodes + 1)
     ]
