@@ -39,7 +39,7 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.reaping.cleanup import RecordCleanup
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
-from kvnode.core.recount import Recount
+from kvnode.core.recount import MemberCount, Recount
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
@@ -128,9 +128,10 @@ class Background:
         self.timer_backfill = TimerBackfill(registry, replica.journal)
         self.trimmer = JournalTrimmer(registry, replica, limits.feed_bytes)
         self.recount = Recount(registry, replica.live_bytes)
-        self.evictor = Evictor(registry, replica, coordinator, latches, limits)
+        self.evictor = Evictor(registry, replica, coordinator, latches, limits, disk_usage)
         self.journal_handoff = JournalHandoff(registry, replica, is_healthy, limits.feed_bytes)
         self.rollback_check = RollbackCheck(registry, replica, is_healthy)
+        self.member_count = MemberCount(registry, replica.live_bytes)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.integrity.on_scrubbed = self._on_scrubbed
 

@@ -11,6 +11,9 @@ KEY_BYTES_MAX = 4_096
 too.
 """
 
+MEMORY_ENTRY_BYTES = 140
+"""The memory of a stored pair beyond its bytes, on a node in memory: two objects and map slots."""
+
 KEYSPACE_NAME_BYTES_MAX = 64
 WRITE_ID_BYTES = 16
 

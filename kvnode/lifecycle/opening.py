@@ -17,8 +17,10 @@ import resource
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
+from kvnode.core.eviction.memory import reclaimable_bytes
 from kvnode.core.node import Node
 from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.ring.topology import PLANNED_EPOCH
@@ -213,6 +215,7 @@ def _start_node(
     begun = start_incarnation(engine, folder, start, born=planned)
     if isinstance(engine, MemoryStore):
         begun.node.replica.has_repair_space = lambda: engine.free_bytes > 0
+        engine.reclaimable_bytes = partial(reclaimable_bytes, begun.node.replica.live_bytes)
     else:
         engine.end_start(config.limits.min_free_bytes)
     folder.note_begun()

@@ -12,7 +12,7 @@ from typing import TypeAlias
 from sortedcontainers import SortedDict
 
 from kvnode.core.batch import Change, Family, Range, WriteBatch
-from kvnode.core.constants import SCAN_BYTES
+from kvnode.core.constants import MEMORY_ENTRY_BYTES, SCAN_BYTES
 from kvnode.storage.port import (
     Found,
     OnRead,
@@ -28,8 +28,6 @@ from kvnode.storage.port import (
 
 Space: TypeAlias = "SortedDict[bytes, bytes]"
 
-ENTRY_BYTES = 140
-"""The memory that CPython needs for a pair beyond its bytes: two objects, and their map slots."""
 _CLOSED = "the store is closed"
 
 
@@ -97,7 +95,7 @@ class SortedSpaces:
 
     def size_bytes(self) -> int:
         """Return the approximate memory that the contents occupy."""
-        return self._size + ENTRY_BYTES * sum(map(len, self.families))
+        return self._size + MEMORY_ENTRY_BYTES * sum(map(len, self.families))
 
     def _select(self, keys: Iterable[bytes], keyspace: bytes) -> Iterable[bytes]:
         """Return the keys that a scan for `keyspace` reports. Skipping none bounds its duration."""

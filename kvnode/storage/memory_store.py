@@ -49,6 +49,8 @@ class MemoryStore(MemoryEngine):
         self._is_kept = is_kept
         self._limit_bytes = limit_bytes
         self.reserve_bytes = reserve_bytes
+        self.reclaimable_bytes: Callable[[], int] = lambda: 0
+        """Returns how much of the contents does not count towards the limit."""
         self._index = KeyspaceIndex(is_empty=True)
         self._saving = Lock()  # The event loop flushes too, when it installs a topology.
         self._kept = self._saved = self._load()
@@ -67,7 +69,7 @@ class MemoryStore(MemoryEngine):
 
         The result stops at a half, so that a command which has been admitted always finishes.
         """
-        beyond = self.spaces.size_bytes() - (self._limit_bytes - self.reserve_bytes)
+        beyond = self._counted_bytes() - (self._limit_bytes - self.reserve_bytes)
         return min(0.5, max(0, beyond) / max(1, 4 * self.reserve_bytes))
 
     def scan(
@@ -107,8 +109,11 @@ class MemoryStore(MemoryEngine):
             self._kept = {key: meta[key] for key in (*self._kept, *names) if key in meta}
         self._measure()
 
+    def _counted_bytes(self) -> int:
+        return max(0, self.spaces.size_bytes() - self.reclaimable_bytes())
+
     def _measure(self) -> None:
-        self.free_bytes = max(0, self._limit_bytes - self.spaces.size_bytes())
+        self.free_bytes = max(0, self._limit_bytes - self._counted_bytes())
         self.is_full = self.free_bytes < self.reserve_bytes
 
     def _scan_records(

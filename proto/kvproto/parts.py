@@ -159,10 +159,6 @@ class Card:
         for index in range(self.count):
             yield name[: -_INDEX.size] + _INDEX.pack(index)
 
-    def last_part(self, name: bytes) -> bytes:
-        """Return the key of the last part. `name` is the card's own key."""
-        return name[: -_INDEX.size] + _INDEX.pack(max(0, self.count - 1))
-
 
 def is_part_key(key: bytes) -> bool:
     """Return whether a key is reserved for a part of a large value, or for its `Card` record."""
@@ -177,6 +173,11 @@ def is_card_key(key: bytes) -> bool:
 def card_key_of(key: bytes) -> bytes:
     """Return the key of a large value's `Card` record, given that key or the key of any part."""
     return key[: -_INDEX.size] + CARD_KEY_END
+
+
+def part_index(key: bytes) -> int:
+    """Return the position of a part in its value, given the part's key."""
+    return int.from_bytes(key[-_INDEX.size :])
 
 
 def first_part_of(key: bytes) -> bytes:

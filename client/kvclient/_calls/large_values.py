@@ -243,15 +243,16 @@ def _read_from_all_replicas(
     Raises:
         _Replaced: Parts are missing because the value was replaced.
     """
-    gets = read.gets(keys, r=read.owners)
-    yield gets
-    parts = [value_of(get) for get in gets]
-    if None in parts:
-        now = read.gets([read.key])
-        yield now
-        if (current := value_of(now[0])) != stored:
-            raise _Replaced(current)
-    return parts
+    gets, now = read.gets(keys, r=read.owners), read.gets([read.key])
+    yield now  # The read from all replicas would wait for one that is down.
+    if (current := value_of(now[0])) == stored:
+        yield gets
+        if None not in (parts := [value_of(get) for get in gets]):
+            return parts
+        yield (now := read.gets([read.key]))
+        if (current := value_of(now[0])) == stored:
+            return parts
+    raise _Replaced(current)
 
 
 def _check(manifest: Manifest, length: int, *, checksum_matches: bool) -> None:

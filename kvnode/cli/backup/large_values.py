@@ -3,7 +3,8 @@
 A large value's chunks ("parts") are spread over the keyspace, and the manifest that refers to them
 is written last. The backup's scan can pass the chunks' positions before they are written, or before
 their TTL is renewed, and still find the new manifest. Such chunks are fetched after the scan. Nodes
-keep them for a day, even if the value has been replaced since.
+keep them for a day, even if the value has been replaced since. Only a cache removes them at once,
+and the backup then records the value as deleted.
 """
 
 from __future__ import annotations
@@ -60,7 +61,11 @@ async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
             if seen is not None and _end_ms(seen) >= _end_ms(version):
                 continue
             if (value := await source.get(part)) is None:
-                if part != card and _end_ms(version) > time.time() * 1_000:
+                if part == card or _end_ms(version) <= time.time() * 1_000:
+                    break
+                if await source.get(key) != version.value:
+                    yield _saved(key, version, version.timestamp + 1, None)
+                else:
                     name = terminal.brief(key)
                     print(
                         f"chunks of the large value of {name} are missing in the cluster",
@@ -70,9 +75,16 @@ async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
             # Give the fetched chunk a timestamp above that of any outdated copy already in the
             # backup.
             timestamp = max(version.timestamp, seen.timestamp + 1 if seen else 0)
-            write_id = hashlib.blake2b(version.write_id + part, digest_size=WRITE_ID_BYTES).digest()
-            fetched = SavedVersion(timestamp, write_id, expires_ms=0, is_deleted=False, value=value)
-            yield SavedRecord(b"", part, packed([fetched]))
+            yield _saved(part, version, timestamp, value)
+
+
+def _saved(key: bytes, manifest: SavedVersion, timestamp: int, value: bytes | None) -> SavedRecord:
+    """Return a record that completes a manifest. A value of None stands for a delete."""
+    write_id = hashlib.blake2b(manifest.write_id + key, digest_size=WRITE_ID_BYTES).digest()
+    version = SavedVersion(
+        timestamp, write_id, expires_ms=0, is_deleted=value is None, value=value or b""
+    )
+    return SavedRecord(b"", key, packed([version]))
 
 
 def _manifest_of(version: SavedVersion) -> Manifest | None:

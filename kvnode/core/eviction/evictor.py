@@ -8,24 +8,28 @@ throttled, because it must keep up with the writers. See docs/internals/eviction
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
 from kvnode.core.background_messages import EvictKeys, KeysUsed, Victim
+from kvnode.core.constants import MEMORY_ENTRY_BYTES
 from kvnode.core.eviction.leaders import Leaders
+from kvnode.core.eviction.memory import memory_shortage
 from kvnode.core.eviction.recency import Recency
 from kvnode.core.eviction.removal import Remover
 from kvnode.core.eviction.runner import RETRY_US, Runner, Steps
-from kvnode.core.eviction.sampling import Candidate, Sample, is_bookkeeping
+from kvnode.core.eviction.sampling import Candidate, Sample
 from kvnode.core.features import FeatureLevel
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
-from kvnode.core.keys import Partition, StorageKey, is_member, is_part, keyspace_of
+from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.latches.requester import Latches
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
 from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.replica.live_bytes import KeyspaceBytes
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Evict, Keyspace
@@ -39,6 +43,10 @@ WARM_UP_US = 1_000_000
 _REQUESTS_MAX = 512
 _CLAIMS_MAX = 8_192
 _SCANS_AT_ONCE = 16
+_DEAD_SHARE = 8
+"""Dead members are removed once they exceed this fraction of the limit: one eighth."""
+_RECORD_MEMORY = 2 * MEMORY_ENTRY_BYTES
+"""About how much memory a record takes in addition to its key and value."""
 
 
 class CacheFigures(NamedTuple):
@@ -66,14 +74,18 @@ class _Cache:
     """The sizes of the keys whose removal is in flight or postponed. They count as freed."""
     postponed: dict[StorageKey, int] = field(default_factory=dict)
     """The times at which claims end."""
+    removing: set[bytes] = field(default_factory=set)
+    """The keys whose dead members, and the cards whose parts, are being removed."""
+    awaited_tally: int = 0
+    """If not 0, no live key is evicted until the dead members are counted up to this tally."""
 
 
 class Evictor(Service):
     """Evicts keys while this node exceeds a limit, and at the request of other replicas."""
 
     __slots__ = (
-        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer", "_leaders", "_now",
-        "_recency", "_replica", "_reports_at", "_view", "runner",
+        "_begins_at", "_caches", "_coordinator", "_disk_usage", "_evictions", "_has_met_peer",
+        "_leaders", "_limits", "_now", "_recency", "_replica", "_reports_at", "_view", "runner",
     )  # fmt: skip
 
     job = JobName.EVICTION
@@ -87,8 +99,10 @@ class Evictor(Service):
         coordinator: Coordinator,
         latches: Latches,
         limits: Limits,
+        disk_usage: Callable[[], DiskUsage],
     ) -> None:
         super().__init__(registry)
+        self._limits, self._disk_usage = limits, disk_usage
         self._replica, self._coordinator = replica, coordinator
         self._recency = Recency(replica, coordinator)
         self._leaders = Leaders(replica, coordinator)
@@ -105,7 +119,7 @@ class Evictor(Service):
         """Return the counts of a keyspace that has a size limit."""
         usage, name = self._coordinator.usage, keyspace.name
         count = self._replica.live_bytes.keyspaces.get(keyspace.stored.encode())
-        tombstones = sum(count.tombstones.values()) if count else 0
+        tombstones = count.tombstones.total if count else 0
         return CacheFigures(usage.hits[name], usage.misses[name], self._evictions[name], tombstones)
 
     def needs(self, message: Message) -> Needs:
@@ -152,8 +166,11 @@ class Evictor(Service):
         self.runner.run(tick)
         if (counts or self._caches) and tick.now >= self._begins_at:
             self._follow(counts)
+            shortage = self._memory_shortage()
             for name, cache in self._caches.items():
-                self._evict(cache, counts[name])
+                counts[name].expire(tick.wall_ms)
+                self._remove_dead(cache, counts[name])
+                self._evict(cache, counts[name], shortage.get(name, 0))
             self.runner.run(tick)
         while self._leaders.unsent:
             leader, victims = self._leaders.unsent.popitem()
@@ -183,7 +200,8 @@ class Evictor(Service):
         self._forget_dropped()
         for name, count in counts.items():
             if count.keyspace.evict is Evict.LRU:
-                sample = Sample(count.keyspace.stored, self._recency)
+                is_in_memory = self._limits.memory_store_bytes > 0
+                sample = Sample(count.keyspace.stored, self._recency, takes_expired=is_in_memory)
                 cache = before.get(name) or _Cache(sample)
                 cache.partitions = self._partitions(count.keyspace)
                 cache.candidates.clear()
@@ -215,41 +233,77 @@ class Evictor(Service):
         cache.claims[key] = size
         self.runner.start(count.keyspace, steps, partial(self._on_removed, cache, key))
 
-    def _evict(self, cache: _Cache, count: KeyspaceBytes) -> None:
-        limit = count.keyspace.max_bytes
+    def _memory_shortage(self) -> dict[bytes, int]:
+        if not self._limits.memory_store_bytes:
+            return {}
+        return memory_shortage(self._replica.live_bytes, self._limits, self._disk_usage().bytes)
+
+    def _remove_dead(self, cache: _Cache, count: KeyspaceBytes) -> None:
+        """Start removing the parts and members that no value needs any more."""
+        remover, most = self._remover(count), self.runner.window
+
+        def start(name: bytes, steps: Steps[None]) -> None:
+            cache.removing.add(name)
+            self.runner.start(count.keyspace, steps, partial(on_end, name))
+
+        def on_end(name: bytes, delay_us: int) -> None:
+            cache.removing.remove(name)
+            if not delay_us:
+                count.large_values.on_parts_removed(name)
+
+        for name, value in islice(count.large_values.unused.items(), most):
+            if name not in cache.removing:
+                start(name, remover.remove_parts(value.key, name))
+        # On a disk, the cleanup job normally sweeps the members before there are this many.
+        kept = 0 if self._limits.memory_store_bytes else count.keyspace.max_bytes // _DEAD_SHARE
+        if count.dead_members.total > kept:
+            for key in islice(count.dead_members.keys, most):
+                if key not in cache.removing:
+                    start(key, remover.remove_dead_members(key))
+
+    def _evict(self, cache: _Cache, count: KeyspaceBytes, shortage: int) -> None:
+        """Start evicting live keys. `shortage` is the memory that the keyspace must give up."""
+        limit, dead = count.keyspace.max_bytes, count.dead_members
         for key in [key for key, until in cache.postponed.items() if until <= self._now]:
             del cache.postponed[key]
-            if (size := cache.claims.pop(key)) > limit or is_part(key):
+            if (size := cache.claims.pop(key)) > limit:
                 count.bulky[key] = size
             cache.candidates.clear()  # The key is older than all of these.
-        count.expire(self._replica.wall_ms)
-        if count.total <= limit:
+        if count.live <= limit and not shortage:
+            cache.awaited_tally = 0
             return
+        cache.awaited_tally = cache.awaited_tally or dead.created
+        if not dead.has_counted(cache.awaited_tally):
+            return  # The excess may consist of members that a delete has just left behind.
+        cache.awaited_tally = 0
         # Partitions that have moved away still count until they are cleared.
         held = sum([count.partitions.get(partition, 0) for partition in cache.partitions])
+        overhead = _RECORD_MEMORY if shortage else 0
         # After partial samples the other replicas choose other keys, which free space here too.
         weight = count.keyspace.n if cache.sample.is_partial else 1
-        postponed = sum([cache.claims[key] for key in cache.postponed])
-        excess = held - limit - postponed - weight * (sum(cache.claims.values()) - postponed)
+        postponed = sum([cache.claims[key] + overhead for key in cache.postponed])
+        claimed = sum(cache.claims.values()) + overhead * len(cache.claims)
+        excess = max(held - dead.total - limit, shortage) - postponed
+        excess -= weight * (claimed - postponed)
         most = min(_CLAIMS_MAX, self.runner.window + len(cache.postponed))
         remover = self._remover(count)
         while excess > 0 and (count.bulky or cache.candidates) and len(cache.claims) < most:
             if count.bulky:
                 key, size = count.bulky.popitem()
-                stays = is_member(key) or is_bookkeeping(key)
+                stays = False
                 steps = remover.remove_oversized(key)
             else:
                 _, key, size = candidate = cache.candidates.popleft()
                 stays = remover.is_read_again(candidate)
                 steps = remover.remove(candidate)
             if not stays and key not in cache.claims:
-                excess -= weight * size
+                excess -= weight * (size + overhead)
                 self._start(cache, count, key, size, steps)
         if excess > 0 and not (cache.candidates or cache.scanners or self._now < cache.samples_at):
             cache.sample.begin(cache.partitions, self._replica.topology.partition_bits)
             cache.scanners = _SCANS_AT_ONCE
             for _ in range(_SCANS_AT_ONCE):
-                on_end = partial(self._on_sampled, cache, limit)
+                on_end = partial(self._on_sampled, cache, count)
                 self.runner.start(count.keyspace, self._scan(cache.sample), on_end)
 
     def _scan(self, sample: Sample) -> Steps[None]:
@@ -258,10 +312,11 @@ class Evictor(Service):
             (result,) = yield [scan]
             scan = sample.add(scan, result, self._replica.wall_ms)
 
-    def _on_sampled(self, cache: _Cache, limit: int, delay_us: int) -> None:
+    def _on_sampled(self, cache: _Cache, count: KeyspaceBytes, delay_us: int) -> None:
         cache.scanners -= 1
         if not cache.scanners:
-            cache.candidates = cache.sample.end(cache.postponed, limit)
+            cache.sample.add_large(count.large_values.live.values())
+            cache.candidates = cache.sample.end(cache.postponed, count.keyspace.max_bytes)
             cache.samples_at = self._now + (EVICTION_DELAY_US if cache.candidates else RETRY_US)
 
     def _on_removed(self, cache: _Cache, key: StorageKey, delay_us: int) -> None:

@@ -2,7 +2,7 @@
 
 A removal is a generator. It yields lists of requests without ids and deadlines, and receives their
 results (kvnode.core.eviction.runner). All writes are ordinary deletes. A removal can be abandoned
-at any step, because a later sample finds the members or parts that it has left.
+at any step, because the counts of live bytes still show the members or parts that it has left.
 
 Invariant: a key is deleted only under its latches, and so never during a Redis command.
 """
@@ -10,6 +10,7 @@ Invariant: a key is deleted only under its latches, and so never during a Redis 
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from itertools import islice
 
 from kvnode.core.background_messages import Victim
@@ -27,9 +28,11 @@ from kvnode.core.eviction.runner import (
     Unlatch,
     Write,
 )
-from kvnode.core.eviction.sampling import Candidate, manifest_in, written_ms
-from kvnode.core.keys import StorageKey, called, encode_key, is_part, is_plain, members_of
+from kvnode.core.eviction.sampling import Candidate, written_ms
+from kvnode.core.keys import StorageKey, called, encode_key, is_plain, members_of
 from kvnode.core.messages import Scan
+from kvnode.core.replica.large_values import large_values_in
+from kvnode.core.replica.record_sizes import value_size
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Record, covers
@@ -46,21 +49,18 @@ from kvnode.core.versions.types.table import (
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Delete
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict, decode_result
-from kvproto.parts import Card, card_key_of, card_of, first_part_of
+from kvproto.parts import card_of
 
 DELETES_PER_STEP = 64
 """The number of members or parts that are deleted together. More take further steps."""
-MANIFEST_WAIT_MS = 60_000
-"""How long after the last part of an upload its manifest may still be written."""
-UPLOAD_MS = 3_600_000
-"""How long an upload may take before its parts can be evicted."""
-_UPLOAD_POLL_US = 10_000_000
+PARTS_DELAY_US = 1_000_000
+"""How long the parts of a large value outlast it, so that the reads in progress can finish."""
+_LEADER_US = 3_000_000
+"""How long the other replicas leave the removal of such parts to the key's leader."""
+_SWEEP_REST_US = 2_000_000
+"""The pause between two removals of one key's dead members. Each reads all its tombstones."""
 _POLLS_US = tuple(10_000 << doublings for doublings in range(8))
 """The pauses between the checks for a delete that another node is expected to make."""
-
-
-def _value_bytes(record: Record) -> int:
-    return max([len(version.value) for version in record.versions], default=0)
 
 
 def _is_changed(before: Record, current: Record) -> bool:
@@ -94,6 +94,8 @@ class Remover:
         if is_absence(record, self._replica.wall_ms):
             if has_header(record):
                 yield from self._remove_members(key)
+            elif not is_absence(record, 0):  # It has expired, but still takes memory.
+                yield from self._evict(key, record, candidate.size)
         elif written_ms(record) <= candidate.used_ms and not self.is_read_again(candidate):
             yield from self._evict(key, record, candidate.size)
 
@@ -103,28 +105,22 @@ class Remover:
         return 0 < used_ms < self._recency.read_ms(key) and size <= self._keyspace.max_bytes
 
     def remove_oversized(self, key: StorageKey) -> Steps[None]:
-        """Evict the value that a record holds or is a part of, if it exceeds the whole limit."""
+        """Evict a value if it exceeds the whole limit."""
         (record,) = yield [LocalRead(key)]
         if is_absence(record, self._replica.wall_ms):
             return
-        size = len(called(key)) + _value_bytes(record)
-        if size > self._keyspace.max_bytes or (
-            is_part(key) and (yield from self._is_owner_oversized(key, record))
-        ):
+        size = len(called(key)) + max(value_size(key, each.value) for each in record.versions)
+        if size > self._keyspace.max_bytes:
             yield from self._evict(key, record, size)
 
     def remove_requested(self, victim: Victim) -> Steps[None]:
         """Evict a key as its leader, unless this node has a later write than the requester."""
         (record,) = yield [LocalRead(victim.key)]
-        is_live = not is_absence(record, self._replica.wall_ms)
-        if is_live and written_ms(record) <= victim.written_ms:
+        if not is_absence(record, 0) and written_ms(record) <= victim.written_ms:
             yield from self._remove_key(victim.key, record)
 
     def _evict(self, key: StorageKey, record: Record, size: int) -> Steps[None]:
         """Have a key evicted by its leader, and end only when its space on this node is free."""
-        if is_part(key):
-            yield from self._remove_owner(key, record)
-            return
         if is_protected(record, self._replica.wall_ms):
             return
         requested, read_ms = None, self._recency.read_ms(key)
@@ -134,43 +130,27 @@ class Remover:
             if leader != requested:
                 self._leaders.request(requested := leader, Victim(key, written_ms(record), size))
             if (yield from self._changes(key, record, delay_us)):
-                yield from self._await_remainder(key, record)
+                if has_header(record):
+                    yield from self._remove_members(key)
                 return
         # This node is the leader, or the leader lacks this record or has not got the request.
         if not self.is_read_again(Candidate(max(read_ms, written_ms(record)), key, size)):
             yield from self._remove_key(key, record)
 
-    def _changes(self, key: StorageKey, record: Record, *delays_us: int) -> Steps[bool]:
-        """Check the local record after each delay, and return whether it has been written."""
-        for delay_us in delays_us:
-            yield [Pause(delay_us)]
-            (current,) = yield [LocalRead(key)]
-            if current.versions != record.versions:
-                return True
-        return False
-
-    def _await_remainder(self, key: StorageKey, record: Record) -> Steps[None]:
-        """End when the members or parts of a key that its leader has deleted are gone too."""
-        if has_header(record):
-            yield from self._remove_members(key)
-        for name in self._cards_in(key, record):
-            for delay_us in _POLLS_US:
-                yield [Pause(delay_us)]
-                if (yield from self._card(name)) is None:
-                    break
+    def _changes(self, key: StorageKey, record: Record, delay_us: int) -> Steps[bool]:
+        """Return whether the local record has been written after a delay."""
+        yield [Pause(delay_us)]
+        (current,) = yield [LocalRead(key)]
+        return bool(current.versions != record.versions)
 
     def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
         if is_protected(record, self._replica.wall_ms):
             return
-        try:
-            yield from self._delete(key, record)
-        except Postponed:
-            yield from self._release_parts(key, record)  # The delete may have been applied.
-            raise
-        self._evictions[self._keyspace.name] += 1
+        is_live = not is_absence(record, self._replica.wall_ms)
+        yield from self._delete(key, record)
+        self._evictions[self._keyspace.name] += is_live
         if has_header(record):
             yield from self._remove_members(key)
-        yield from self._release_parts(key, record)
 
     def _delete(self, key: StorageKey, record: Record) -> Steps[None]:
         """Delete a key between two Redis commands, unless one of them has changed its record."""
@@ -196,8 +176,10 @@ class Remover:
             if current.versions != record.versions:
                 raise Postponed
         (result,) = yield [write]
-        is_conditional = type(write.operation) is Conditional
-        if is_conditional and decode_result(result.number).verdict is not Verdict.WON:
+        # Any Paxos round removes a value that has expired, although the condition then fails.
+        must_win = type(write.operation) is Conditional
+        must_win = must_win and not is_absence(record, self._replica.wall_ms)
+        if must_win and decode_result(result.number).verdict is not Verdict.WON:
             raise Postponed
 
     def _delete_of(self, key: StorageKey, record: Record) -> Write:
@@ -222,6 +204,18 @@ class Remover:
 
     # ---- typed keys ----------------------------------------------------------------------
 
+    def remove_dead_members(self, key: StorageKey) -> Steps[None]:
+        """Delete the members that a key's delete, replacement or expiry has left behind."""
+        if self._leaders.of(key, self._keyspace) == self._replica.number:
+            with suppress(Postponed):
+                # This read also repairs a replica that has missed the delete.
+                (record,) = yield [QuorumRead(key)]
+                if is_absence(record, self._replica.wall_ms):
+                    yield from self._remove_members(key)
+                elif has_header(record):
+                    yield from self._delete_members(key, record)
+        yield [Pause(_SWEEP_REST_US)]
+
     def _remove_members(self, key: StorageKey) -> Steps[None]:
         """Delete the members of an absent key. The cleanup job would wait for all nodes."""
         (record,) = yield [LocalRead(key)]
@@ -231,6 +225,11 @@ class Remover:
             # The key has only expired or been emptied, so its watermark is not final.
             yield from self._delete(key, record)
             (record,) = yield [LocalRead(key)]
+        if (yield from self._delete_members(key, record)):
+            raise Postponed  # The next add, or the cleanup job, gives the key its type again.
+
+    def _delete_members(self, key: StorageKey, record: Record) -> Steps[bool]:
+        """Delete the members up to a key's last delete, and return whether it has newer ones."""
         watermark = COUNTER.state_of(record.versions).full_header().cleared
         (start, end), has_survivors = members_of(key), False
         while True:
@@ -249,104 +248,29 @@ class Remover:
             if deletes:
                 yield deletes
             if not page.is_cut and is_end(page.pairs or (), DELETES_PER_STEP):
-                break
+                return has_survivors
             start = page.pairs[-1][0] + b"\x00"
-        if has_survivors:
-            raise Postponed  # The next add, or the cleanup job, gives the key its type again.
 
     # ---- large values --------------------------------------------------------------------
 
-    def _release_parts(self, key: StorageKey, record: Record) -> Steps[None]:
-        """Delete the parts of the large values that a key held in `record` and holds no longer.
-
-        Failures are retried here, because a later sample cannot distinguish these parts from an
-        upload in progress, and would leave them for up to `UPLOAD_MS`.
-        """
-        names = self._cards_in(key, record)
-        gives_up_ms = self._replica.wall_ms + MANIFEST_WAIT_MS
+    def remove_parts(self, key: StorageKey, name: bytes) -> Steps[None]:
+        """Delete the parts of a large value that a key no longer holds. `name` is their card's."""
+        is_leader = self._leaders.of(key, self._keyspace) == self._replica.number
+        yield [Pause(PARTS_DELAY_US if is_leader else PARTS_DELAY_US + _LEADER_US)]
         # A cache must be able to free space while another region is away.
         level = Consistency.EACH if self._are_all_up else None
-        while names and self._replica.wall_ms < gives_up_ms:
-            try:
-                # A concurrent write may have stored the same manifest again.
-                (after,) = yield [QuorumRead(key, level)]
-                is_unused = names[-1] not in self._cards_in(key, after)
-                if is_unused and (card := (yield from self._card(names[-1]))):
-                    yield from self._remove_parts(names[-1], card)
-                names.pop()
-            except Postponed as exc:
-                yield [Pause(exc.delay_us)]
-
-    def _is_owner_oversized(self, part: StorageKey, record: Record) -> Steps[bool]:
-        """Return whether a part's value exceeds the limit, or may once it has been uploaded."""
-        name, limit = card_key_of(called(part)), self._keyspace.max_bytes
-        if (card := (yield from self._card(name))) is None:
-            return False
-        if part == (last_key := self._key(card.last_part(name))):
-            (record,) = yield [QuorumRead(self._key(first_part_of(name)))]
-        part_bytes = _value_bytes(record)
-        size = card.count * part_bytes
-        if size - part_bytes < limit < size:  # The last part, which may be shorter, decides.
-            (last,) = yield [QuorumRead(last_key)]
-            size -= part_bytes - (_value_bytes(last) or part_bytes)
-        return size > limit
-
-    def _remove_owner(self, part: StorageKey, record: Record) -> Steps[None]:
-        """Evict the large value to which a part belongs, or the parts that no value refers to."""
-        name = card_key_of(called(part))
-        if (card := (yield from self._card(name))) is None:
-            yield from self._postpone(part, record)
+        record, stored = yield [QuorumRead(key, level), QuorumRead(self._key(name))]
+        card = next(filter(None, (card_of(version.value) for version in stored.versions)), None)
+        if card is None:
             return
-        key, last_key = self._key(card.key), self._key(card.last_part(name))
-        owner, last = yield [QuorumRead(key), QuorumRead(last_key)]
-        if name in self._cards_in(key, owner):
-            leader = self._leaders.of(key, self._keyspace)
-            self._leaders.request(leader, Victim(key, written_ms(owner), 0))
-            if not (yield from self._changes(part, record, *_POLLS_US)):
-                (current,) = yield [QuorumRead(key)]
-                if current.versions != owner.versions:
-                    raise Postponed
-                yield from self._remove_key(key, owner)
-            return
-        # While a member is unreachable, the manifest may be in a hint that no read can find.
-        if last.versions and self._are_all_up:
-            ends_ms = max(written_ms(last), written_ms(record)) + MANIFEST_WAIT_MS
-        else:
-            ends_ms = written_ms(record) + UPLOAD_MS
-        if self._replica.wall_ms < ends_ms:
-            yield from self._postpone(part, record)
-            return
-        if self._replica.topology.is_multi_region:
-            # The manifest may not have left the region that wrote it.
-            (owner,) = yield [QuorumRead(key, Consistency.EACH)]
-            if name in self._cards_in(key, owner):
-                raise Postponed
-        yield from self._remove_parts(name, card)
-
-    def _postpone(self, part: StorageKey, record: Record) -> Steps[None]:
-        """Postpone a part without a manifest, unless another removal is just deleting it."""
-        if not (yield from self._changes(part, record, *_POLLS_US)):
-            raise Postponed(_UPLOAD_POLL_US)
-
-    def _remove_parts(self, name: bytes, card: Card) -> Steps[None]:
+        if (value := large_values_in(key, record).get(name)) is not None:
+            if value.expires_ms > self._replica.wall_ms:
+                return  # Another write has stored the same manifest, or has renewed it.
+            yield from self._delete(key, record)  # A late touch must not bring it back.
+            raise Postponed(_POLLS_US[0])
         for keys in (card.parts(name), iter([name])):
             while some := [*islice(keys, DELETES_PER_STEP)]:
                 yield [Write(self._key(key), Delete(), NOTHING_SEEN, self._now()) for key in some]
-
-    def _card(self, name: bytes) -> Steps[Card | None]:
-        (record,) = yield [QuorumRead(self._key(name))]
-        return next(filter(None, (card_of(version.value) for version in record.versions)), None)
-
-    def _cards_in(self, key: StorageKey, record: Record) -> list[bytes]:
-        """Return the keys of the cards of the large values that a record holds."""
-        now_ms = self._replica.wall_ms
-        return [
-            manifest.card(called(key))
-            for version in visible(record, now_ms)
-            if (manifest := manifest_in(version.value))
-            and not version.is_absence(now_ms)
-            and is_plain(key)
-        ]
 
     def _key(self, key: bytes) -> StorageKey:
         return encode_key(self._keyspace.name, key, generation=self._keyspace.generation)

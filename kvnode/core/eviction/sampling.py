@@ -7,8 +7,7 @@ sample covers all keys of the partitions, their order is that of an exact LRU.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Sequence
-from contextlib import suppress
+from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.batch import Family, is_end
@@ -17,7 +16,6 @@ from kvnode.core.eviction.recency import Recency
 from kvnode.core.keys import (
     Partition,
     StorageKey,
-    called,
     head_of,
     is_member,
     is_part,
@@ -25,18 +23,19 @@ from kvnode.core.keys import (
     sort_part_at,
 )
 from kvnode.core.messages import Scan, Scanned
-from kvnode.core.replica.live_bytes import live_size
+from kvnode.core.replica.large_values import LargeValue
+from kvnode.core.replica.record_sizes import live_size
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
 from kvnode.core.versions.types.table import has_header, is_absence
-from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_card_key, split
-from kvproto.reserved import is_lease_key
 
 SAMPLE_KEYS = 4_096
 """The number of keys at which a sample ends. With more keys, the LRU order is approximate."""
 _SAMPLE_BYTES = 64 << 20
 _SCAN_RECORDS = 128
+_WORTH_A_DELETE = 512
+"""The size in bytes from which an expired record takes much more memory than a tombstone."""
 
 
 class Candidate(NamedTuple):
@@ -53,22 +52,14 @@ def written_ms(record: Record) -> int:
     return max([version.timestamp for version in record.versions]) >> LOGICAL_BITS
 
 
-def manifest_in(value: bytes) -> Manifest | None:
-    """Return the manifest that a stored value holds, or None for any other value."""
-    if value.startswith(MANIFEST_MARK):
-        with suppress(BadManifest):
-            if isinstance(found := split(value), Manifest):
-                return found
-    return None
-
-
 class Sample:
     """The sampling of one keyspace."""
 
-    __slots__ = ("_bytes", "_found", "_recency", "_stored", "_todo", "is_partial")
+    __slots__ = ("_bytes", "_found", "_recency", "_stored", "_takes_expired", "_todo", "is_partial")
 
-    def __init__(self, stored: str, recency: Recency) -> None:
-        self._stored, self._recency = stored, recency
+    def __init__(self, stored: str, recency: Recency, *, takes_expired: bool) -> None:
+        """With `takes_expired`, the values that have expired are the first candidates."""
+        self._stored, self._recency, self._takes_expired = stored, recency, takes_expired
         self._todo: deque[tuple[bytes, bytes | None]] = deque()
         """The ranges of storage keys to read. Each reaches to the end of a partition."""
         self._found: dict[StorageKey, Candidate] = {}
@@ -106,6 +97,12 @@ class Sample:
             self._todo.appendleft((last + b"\x00", scan.end))
         return self.next_scan()
 
+    def add_large(self, values: Iterable[LargeValue]) -> None:
+        """Add large values, whose manifests are too far apart for the scans to find enough."""
+        for key, size, written_ms, _ in values:
+            used_ms = max(written_ms, self._recency.read_ms(key))
+            self._found.setdefault(key, Candidate(used_ms, key, size))
+
     def end(self, excluded: Container[StorageKey], max_bytes: int) -> deque[Candidate]:
         """End the sample, and return its keys above `max_bytes`, followed by its oldest keys."""
         found = sorted(one for one in self._found.values() if one.size and one.key not in excluded)
@@ -118,27 +115,25 @@ class Sample:
         plain = visible_value(key, data)
         if plain is not None and plain.is_tombstone:
             return
-        if plain is None or may_be_protected(plain.value):
-            record = decode(key, data)
-            if is_protected(record, now_ms) and not is_member(key):
-                return
-            if is_absence(record, now_ms):
-                if has_header(record):  # Any members that it has left are the first to go.
-                    self._found[key] = Candidate(0, key, 0)
-                return
-            size, used_ms = live_size(key, data, now_ms), written_ms(record)
-        else:
-            size, used_ms = live_size(key, data, now_ms), plain.timestamp >> LOGICAL_BITS
-            if size and (manifest := manifest_in(plain.value)):
-                size += manifest.size
+        self._bytes += len(data)
+        if is_part(key):
+            return  # It goes with its manifest. Leases have such keys too.
+        size = live_size(key, data, now_ms)
         if is_member(key):
             if owner := self._found.get(StorageKey(key[: sort_part_at(key)])):
                 self._found[owner.key] = owner._replace(size=owner.size + size)
-        elif size and not is_bookkeeping(key):
+            return
+        if plain is None or may_be_protected(plain.value):
+            record = decode(key, data)
+            if is_protected(record, now_ms):
+                return
+            if is_absence(record, now_ms) and has_header(record):
+                self._found[key] = Candidate(0, key, 0)  # Any members that it has left go first.
+                return
+            used_ms = written_ms(record)
+        else:
+            used_ms = plain.timestamp >> LOGICAL_BITS
+        if size:
             self._found[key] = Candidate(max(used_ms, self._recency.read_ms(key)), key, size)
-            self._bytes += len(data)
-
-
-def is_bookkeeping(key: StorageKey) -> bool:
-    """Return whether a key holds a card or a lease, which are never chosen for eviction."""
-    return is_part(key) and (is_card_key(called(key)) or is_lease_key(called(key)))
+        elif self._takes_expired and len(data) >= _WORTH_A_DELETE:
+            self._found[key] = Candidate(0, key, len(data))

@@ -22,6 +22,7 @@ from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvproto.conditional import Action, Condition, ConditionalRequest
+from kvproto.parts import is_card_key, part_index
 from kvproto.reserved import is_lease_key
 from kvproto.typed_keys import MEMBER_MARK, KeyType, is_pop_claim
 
@@ -35,12 +36,30 @@ def limit_refusal(replica: Replica, write: ClientWrite) -> tuple[ErrorCode, str]
     if keyspace.evict is not Evict.NONE or write.moment.is_admitted:
         return None
     size = replica.live_bytes.total(keyspace.stored)
+    if (least := _least_value_bytes(write)) > keyspace.max_bytes:
+        return ErrorCode.STORAGE_FULL, (
+            f"keyspace {keyspace.name} is too small: the value has at least {least:,} bytes, and "
+            f"max_bytes is {keyspace.max_bytes:,}; raise the limit"
+        )
     if size < keyspace.max_bytes or not _adds_data(replica, write):
         return None
     return ErrorCode.STORAGE_FULL, (
         f"keyspace {keyspace.name} is full: a node holds {size:,} bytes of it, and max_bytes is "
         f"{keyspace.max_bytes:,}; delete keys or raise the limit"
     )
+
+
+def _least_value_bytes(write: ClientWrite) -> int:
+    """Return how large a value must be to have the part that is being put, or else 0.
+
+    Parts do not count, so an upload could otherwise exceed the limit by any amount.
+    """
+    if not (isinstance(write.operation, Put) and is_part(write.key)):
+        return 0
+    name = called(write.key)
+    if is_card_key(name) or is_lease_key(name):
+        return 0
+    return (part_index(name) + 1) * len(write.operation.value)
 
 
 def _adds_data(replica: Replica, write: ClientWrite) -> bool:

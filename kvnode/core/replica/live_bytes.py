@@ -1,8 +1,7 @@
 """Counts the bytes of the live keys and values in each keyspace that has a size limit.
 
-A value counts with its key, as a client sees both. Each sibling counts, and so do the members of
-typed keys and the parts of large values. Tombstones and expired values do not count, although they
-stay in the store until they are reaped.
+kvnode.core.replica.record_sizes defines what a record counts. Tombstones, expired values and the
+members that a typed key has left behind do not count, although they stay in the store for a while.
 
 The counts are in memory. kvnode.core.recount builds them from the records after each start, and
 when a keyspace gets a limit. Only a keyspace's total is stored, as an estimate for that time. It is
@@ -18,83 +17,69 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from heapq import heappop, heappush
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.keys import Partition, StorageKey, is_part, partition_of_key
+from kvnode.core.constants import MEMORY_ENTRY_BYTES
+from kvnode.core.keys import Partition, StorageKey, is_member, partition_of_key
+from kvnode.core.replica.dead_members import DeadMembers, header_of
+from kvnode.core.replica.large_values import LargeValues
+from kvnode.core.replica.record_sizes import DELETED, Sizes, sizes_of
 from kvnode.core.ring.topology import Evict, Keyspace, Topology
-from kvnode.core.versions.hlc import LOGICAL_BITS
-from kvnode.core.versions.layout import META, TOMBSTONE, metadata_end
-from kvnode.core.versions.record import FOREVER, decode
-from kvnode.core.versions.types.table import visible
+from kvnode.core.versions.record import FOREVER
 
 TOTALS, TOTALS_END = b"live bytes ", b"live bytes!"
 _AFTER_ALL = b"\xff" * 9
 """Sorts after every storage key."""
-_LIFETIME_BITS = 7
 _BULKY_MAX = 4_096
 _CLOCK_STEP_MS = 2_000
 """If the clock is set back by more than this, the values that seemed expired are counted again."""
-
-_Sizes = Sequence[tuple[int, int]]
-"""For each of a record's values, its bytes and the time at which it stops counting."""
-_DELETED: _Sizes = ((0, 0),)
-"""The sizes of a record that holds only tombstones."""
+_QUEUE_ENTRY_BYTES = 25 + MEMORY_ENTRY_BYTES
+"""The memory of a record's entry in the tombstone queue, apart from the record's key."""
 
 
-def live_size(key: StorageKey, data: bytes | None, now_ms: int) -> int:
-    """Return the bytes that a valid record counts towards its keyspace's limit."""
-    return sum(size for size, until_ms in _sizes(key, data) if until_ms > now_ms)
+class PartitionSums:
+    """A number for each partition, and their sum."""
 
+    __slots__ = ("_each", "total")
 
-def _sizes(key: StorageKey, data: bytes | None) -> _Sizes:
-    if not data:
-        return ()
-    key_size = len(key) - key.index(0, 8) - 4  # Without the token, keyspace and terminators.
-    if data[1] == 1:
-        fields = META.unpack_from(data, metadata_end(data) - META.size)
-        _, _, timestamp, _, expires_ms, length, flags, type_tag, _, _ = fields
-        if flags & TOMBSTONE:
-            return _DELETED
-        if not type_tag:
-            return ((key_size + length, _counts_until(timestamp, expires_ms)),)
-    return [
-        (key_size + len(each.value), _counts_until(each.timestamp, each.expires_ms))
-        for each in visible(decode(key, data, is_verified=True), 0)
-        if not each.is_tombstone
-    ] or _DELETED
+    def __init__(self) -> None:
+        self._each: dict[Partition, int] = {}
+        self.total = 0
 
+    def add(self, partition: Partition, amount: int) -> None:
+        """Add to a partition's number."""
+        self._each[partition] = self._each.get(partition, 0) + amount
+        self.total += amount
 
-def _counts_until(timestamp: int, expires_ms: int) -> int:
-    """Round an expiry down by at most 1/64 of the value's lifetime.
-
-    Values with the same TTL then share at most 129 times, however many values there are.
-    """
-    if not expires_ms:
-        return FOREVER
-    bits = (max(0, expires_ms - (timestamp >> LOGICAL_BITS)) >> _LIFETIME_BITS).bit_length()
-    return expires_ms >> bits << bits
+    def clear(self, partition: Partition) -> None:
+        """Set a partition's number to 0."""
+        self.total -= self._each.pop(partition, 0)
 
 
 class KeyspaceBytes:
     """The live bytes of one keyspace on this node."""
 
     __slots__ = (
-        "_bits", "_changed", "_cursor", "_expiring", "_times", "bulky", "keyspace", "now_ms",
-        "partitions", "tombstones", "total",
+        "_bits", "_changed", "_cursor", "_expiring", "_times", "bulky", "dead_members", "keyspace",
+        "large_values", "memory", "now_ms", "partitions", "tombstone_memory", "tombstones", "total",
     )  # fmt: skip
 
     def __init__(self, keyspace: Keyspace, partition_bits: int) -> None:
         self.keyspace = keyspace
         self.total = 0
-        """The bytes in all partitions. This is an estimate until `is_counted`."""
+        """The bytes in all partitions, including `dead_members`. This is an estimate until
+        `is_counted`.
+        """
         self.now_ms = 0
         """The time up to which expired values have been subtracted."""
         self.bulky: dict[StorageKey, int] = {}
-        """The sizes of the latest records whose values may exceed the whole limit. The evictor
-        takes them from here, because a sample would find them too late.
+        """The sizes of the latest values that exceed the whole limit. The evictor takes them from
+        here, because a sample would find them too late.
         """
+        self.large_values = LargeValues()
+        """They are followed only while the keyspace evicts."""
         self._bits = partition_bits
         self.restart()
 
@@ -102,14 +87,17 @@ class KeyspaceBytes:
         """Have all records counted again. The total remains as the estimate."""
         self.partitions: dict[Partition, int] = {}
         """The bytes in each partition. They are too low until `is_counted`."""
-        self.tombstones: dict[Partition, int] = {}
-        """The number of deleted records in each partition."""
+        self.dead_members = DeadMembers()
+        self.tombstones = PartitionSums()
+        """The number of deleted records."""
+        self.memory, self.tombstone_memory = PartitionSums(), PartitionSums()
+        """The bytes that all records, and the deleted ones, occupy on a node in memory."""
         self._expiring: dict[int, dict[Partition, int]] = {}
         self._times: list[int] = []
         """The keys of `_expiring`, as a heap."""
         self._cursor = b""
         """The records before this storage key have been counted."""
-        self._changed: dict[StorageKey, _Sizes] | None = None
+        self._changed: dict[StorageKey, bytes | None] | None = None
         """The uncounted records that have changed since the scan in flight was requested. It is
         None if there is no scan whose result can be used.
         """
@@ -119,30 +107,43 @@ class KeyspaceBytes:
         """Whether all records have been counted."""
         return self._cursor == _AFTER_ALL
 
+    @property
+    def live(self) -> int:
+        """The bytes that count towards the limit."""
+        return max(0, self.total - self.dead_members.total)
+
     def on_commit(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
         """Count the replacement of a valid record. None stands for no record."""
+        before, after = sizes_of(key, old), sizes_of(key, new)
         if key < self._cursor:
-            before, after = _sizes(key, old), _sizes(key, new)
-            if before == after:
-                return
-            change = self._count(key, before, -1) + self._count(key, after, 1)
+            freed, size = self._count(key, old, before, -1), self._count(key, new, after, 1)
         else:
-            change = live_size(key, new, self.now_ms) - live_size(key, old, self.now_ms)
+            freed, size = self._live_size(before), self._live_size(after)
             if self._changed is not None:
-                self._changed[key] = _sizes(key, new)
-        self.total = max(0, self.total + change)
-        is_growth = change > 0 and self.keyspace.evict is Evict.LRU
-        if is_growth and new and (len(new) > self.keyspace.max_bytes or is_part(key)):
-            self.bulky[key] = live_size(key, new, self.now_ms)
+                self._changed[key] = new
+        self.total = max(0, self.total + size - freed)
+        if is_member(key):
+            self.dead_members.on_member(key, before, after)
+            return
+        self._follow_contents(key, old, new)
+        if size > self.keyspace.max_bytes and self.keyspace.evict is Evict.LRU:
+            self.bulky[key] = size
             if len(self.bulky) > _BULKY_MAX:
                 del self.bulky[next(iter(self.bulky))]
 
     def on_cleared(self, partition: Partition) -> None:
         """Subtract a partition whose records have all been removed."""
+
+        def is_gone(key: StorageKey) -> bool:
+            return partition_of_key(key, self._bits) == partition
+
         self.total = max(0, self.total - self.partitions.pop(partition, 0))
-        self.tombstones.pop(partition, None)
+        for sums in (self.tombstones, self.memory, self.tombstone_memory):
+            sums.clear(partition)
         for sizes in self._expiring.values():
             sizes.pop(partition, None)
+        self.dead_members.forget(is_gone)
+        self.large_values.forget(is_gone)
         self._changed = None
 
     def expire(self, wall_ms: int) -> None:
@@ -156,6 +157,8 @@ class KeyspaceBytes:
             for partition, size in self._expiring.pop(heappop(self._times)).items():
                 self.partitions[partition] -= size
                 self.total = max(0, self.total - size)
+        self.dead_members.expire(wall_ms)
+        self.large_values.expire(wall_ms)
 
     def begin_scan(self) -> bytes:
         """Return the storage key from which the next records are to be read."""
@@ -168,28 +171,48 @@ class KeyspaceBytes:
         if changed is None:
             return
         self._cursor = _AFTER_ALL if end is None else end
-        for key, sizes in ({key: _sizes(key, data) for key, data in records} | changed).items():
+        for key, data in (dict(records) | changed).items():
             if key < self._cursor:
-                self._count(key, sizes, 1)
+                self._count(key, data, sizes_of(key, data), 1)
+                if not is_member(key):
+                    self._follow_contents(key, None, data)
         counted = sum(self.partitions.values())
         self.total = counted if end is None else max(self.total, counted)
 
-    def _count(self, key: StorageKey, sizes: _Sizes, sign: int) -> int:
-        """Add values to their partition or subtract them, and return the change in bytes."""
-        partition, change = partition_of_key(key, self._bits), 0
-        if sizes is _DELETED:
-            self.tombstones[partition] = self.tombstones.get(partition, 0) + sign
-        for size, until_ms in sizes:
+    def _follow_contents(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
+        """Follow the change of a record whose value may be stored in other records."""
+        before, after = header_of(key, old), header_of(key, new)
+        if before or after:
+            self.dead_members.on_header(key, before, after, self.now_ms)
+        if self.keyspace.evict is Evict.LRU:
+            self.large_values.on_commit(key, old, new)
+
+    def _live_size(self, sizes: Sizes) -> int:
+        return sum([size for size, until_ms, _ in sizes if until_ms > self.now_ms])
+
+    def _count(self, key: StorageKey, data: bytes | None, sizes: Sizes, sign: int) -> int:
+        """Add a record to its partition or subtract it, and return its live bytes."""
+        if not data:
+            return 0
+        partition, live = partition_of_key(key, self._bits), 0
+        memory = len(key) + len(data) + MEMORY_ENTRY_BYTES
+        if sizes and sizes[0][1] != FOREVER:
+            memory += len(key) + _QUEUE_ENTRY_BYTES
+        self.memory.add(partition, sign * memory)
+        if sizes is DELETED:
+            self.tombstones.add(partition, sign)
+            self.tombstone_memory.add(partition, sign * memory)
+        for size, until_ms, _ in sizes:
             if until_ms <= self.now_ms:
                 continue
-            change += sign * size
+            live += size
             if until_ms != FOREVER:
                 if (expiring := self._expiring.get(until_ms)) is None:
                     expiring = self._expiring[until_ms] = {}
                     heappush(self._times, until_ms)
                 expiring[partition] = expiring.get(partition, 0) + sign * size
-        self.partitions[partition] = self.partitions.get(partition, 0) + change
-        return change
+        self.partitions[partition] = self.partitions.get(partition, 0) + sign * live
+        return live
 
 
 class LiveBytes:
@@ -208,7 +231,11 @@ class LiveBytes:
     def total(self, stored: str) -> int:
         """Return the live bytes of the keyspace with this stored name, or 0 if it has no limit."""
         count = self.keyspaces.get(stored.encode())
-        return count.total if count else 0
+        return count.live if count else 0
+
+    def caches(self) -> list[KeyspaceBytes]:
+        """Return the counts of the keyspaces that evict."""
+        return [count for count in self.keyspaces.values() if count.keyspace.evict is Evict.LRU]
 
     def of(self, key: StorageKey) -> KeyspaceBytes | None:
         """Return the count of a key's keyspace, or None if that has no limit."""
@@ -229,6 +256,9 @@ class LiveBytes:
             if keyspace.max_bytes:
                 name = keyspace.stored.encode()
                 count = self.keyspaces.get(name) or KeyspaceBytes(keyspace, topology.partition_bits)
+                if keyspace.evict is not count.keyspace.evict:
+                    count.large_values = LargeValues()
+                    count.restart()
                 count.keyspace, counts[name] = keyspace, count
         self.keyspaces = counts
 

@@ -82,7 +82,7 @@ class Space:
         full = [
             count.keyspace.stored
             for count in self._live_bytes.keyspaces.values()
-            if count.total >= count.keyspace.max_bytes and count.keyspace.evict is Evict.NONE
+            if count.live >= count.keyspace.max_bytes and count.keyspace.evict is Evict.NONE
         ]
         if not (full or self.disk or self.has_been_full):
             return

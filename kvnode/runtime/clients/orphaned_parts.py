@@ -37,6 +37,7 @@ from kvnode.core.keys import (
 )
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
+from kvnode.core.ring.topology import Evict
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
 from kvnode.runtime.clock import wall_ms
@@ -60,6 +61,8 @@ KEEP_MS = 86_400_000
 This must exceed the time to upload the largest value, whose parts are unreferenced until the upload
 ends.
 """
+BRIEF_KEEP_MS = 3_600_000
+"""The same in a cache and on a node in memory, where space is scarce: one hour."""
 _WAITING_MAX = 1_024
 """The most large values that can be queued for an orphan check. Others wait for the next scrub
 pass.
@@ -112,6 +115,7 @@ class OrphanCollector:
         is_mine: Callable[[StorageKey], bool],
         now_ms: Callable[[], int],
         is_paused: Callable[[], bool],
+        is_space_scarce: Callable[[str], bool],
     ) -> None:
         """Create a collector with an empty queue.
 
@@ -121,7 +125,9 @@ class OrphanCollector:
             is_mine: Returns whether this node is responsible for a storage key.
             now_ms: The wall clock.
             is_paused: Returns whether the cleanup job, which includes this work, is paused.
+            is_space_scarce: Returns whether a keyspace keeps parts only for `BRIEF_KEEP_MS`.
         """
+        self._is_space_scarce = is_space_scarce
         self._store = store
         self._owners = owners
         self._is_mine = is_mine
@@ -165,6 +171,7 @@ class OrphanCollector:
             is_mine=lambda key: _is_responsible(node, key),
             now_ms=wall_ms,
             is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
+            is_space_scarce=lambda name: _is_space_scarce(node, name),
         )
 
     async def run(self) -> None:
@@ -192,12 +199,13 @@ class OrphanCollector:
         if len(cards) != 1 or cards[0] is None:
             return
         card, now_ms = cards[0], self._now_ms()
+        keep_ms = BRIEF_KEEP_MS if self._is_space_scarce(seen.keyspace) else KEEP_MS
         if await self._is_referenced(seen, card):
             if card.lost_ms:
                 await self._mark(seen, card, 0)
         elif not card.lost_ms:
             await self._mark(seen, card, now_ms)
-        elif now_ms - card.lost_ms >= KEEP_MS:
+        elif now_ms - card.lost_ms >= keep_ms:
             await self._remove(seen, card)
 
     async def _is_referenced(self, seen: _Seen, card: Card) -> bool:
@@ -271,6 +279,12 @@ def _replica_count(node: Node, name: str) -> int:
     """Return the number of replicas per key in a keyspace, or 0 if it has been dropped."""
     keyspace = node.topology.keyspace(name)
     return 0 if keyspace is None else min(keyspace.n, len(node.topology.members))
+
+
+def _is_space_scarce(node: Node, name: str) -> bool:
+    keyspace = node.topology.keyspace(name)
+    is_cache = keyspace is not None and keyspace.max_bytes > 0 and keyspace.evict is Evict.LRU
+    return is_cache or node.limits.memory_store_bytes > 0
 
 
 def _is_responsible(node: Node, key: StorageKey) -> bool:

@@ -10,7 +10,8 @@ from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.recount import RECOUNT_BATCH
-from kvnode.core.replica.live_bytes import TOTALS, live_size
+from kvnode.core.replica.live_bytes import TOTALS
+from kvnode.core.replica.record_sizes import live_size
 from kvnode.core.ring.changes import AlterKeyspace, FlushKeyspaces, changed
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch

@@ -9,10 +9,10 @@ import pytest
 from kvclient._calls.lock_state import LockState
 from kvnode.core.background_messages import EvictKeys, KeysUsed
 from kvnode.core.eviction import sampling
-from kvnode.core.eviction.removal import DELETES_PER_STEP, MANIFEST_WAIT_MS, UPLOAD_MS
+from kvnode.core.eviction.removal import DELETES_PER_STEP
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.keys import encode_key, head_of
-from kvnode.core.messages import Instant, PutResult, ReplicaRead, ReplicaWrite
+from kvnode.core.keys import encode_key, head_of, is_part
+from kvnode.core.messages import PutResult, ReplicaRead, ReplicaWrite
 from kvnode.core.recount import Recount
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Evict
@@ -316,13 +316,21 @@ def test_a_typed_key_goes_whole_and_alone_while_a_node_is_down():
     assert sum(figures(cluster, "evictions")) == 1
 
 
-def upload(cluster, parts=8, name=b"k"):
+def upload(cluster, parts=8, name=b"k", number=0):
     """Store the card and some of the eight parts of a large value, and return its manifest."""
-    manifest = Manifest(size=8_000, part_bytes=1_000, name=bytes(32))
+    manifest = Manifest(size=8_000, part_bytes=1_000, name=number.to_bytes(32))
     cluster.put(key(manifest.card(name)), Card(count=8, key=name).encoded())
     for index in range(parts):
         cluster.put(key(manifest.part(name, index)), bytes(1_000))
     return manifest.encoded()
+
+
+def stored_parts(cluster):
+    """Return how many parts and cards each running node holds."""
+    return [
+        sum(is_part(name) and not is_absence(host.record(name), 0) for name in host.stored())
+        for host in map(cluster.hosts.get, cluster.running)
+    ]
 
 
 @slow
@@ -331,6 +339,8 @@ def test_a_large_value_goes_with_all_its_parts():
     cluster.put(KEY, upload(cluster))
     lower_limit(cluster, 4_000)
     assert sizes(cluster) == [0] * 5
+    cluster.advance(2)
+    assert stored_parts(cluster) == [0] * 5
 
 
 @slow
@@ -342,24 +352,16 @@ def test_parts_go_soon_after_a_manifest_whose_delete_has_timed_out():
     cluster.advance(7)
     cluster.release()
     cluster.advance(3)
-    assert sizes(cluster) == [0] * 3
+    assert sizes(cluster) == stored_parts(cluster) == [0] * 3
 
 
 @slow
-@pytest.mark.parametrize(
-    ("parts", "down", "wait_ms"),
-    [(8, (), MANIFEST_WAIT_MS), (7, (), UPLOAD_MS), (8, (3,), UPLOAD_MS)],
-)
-def test_parts_without_a_manifest_go_only_once_their_upload_must_have_ended(parts, down, wait_ms):
+def test_an_upload_in_progress_neither_counts_nor_loses_its_parts():
     cluster = cache(2_000)
-    cluster.stop(*down)
-    upload(cluster, parts)
-    before = sizes(cluster)
-    cluster.now = Instant(cluster.now + 1_000 * (wait_ms - 15_000))
-    cluster.advance(12)
-    assert sizes(cluster) == before
-    cluster.advance(15)
-    assert not any(sizes(cluster))
+    fill(cluster, range(20))
+    upload(cluster, 7)
+    cluster.advance(30)
+    assert (sizes(cluster), stored_parts(cluster)) == ([2_000] * 3, [8] * 3)
 
 
 @slow
@@ -422,10 +424,8 @@ def test_a_value_above_the_whole_limit_goes_first_and_alone(members, has_parts):
     cluster.get(KEY)
     cluster.advance(15)
     assert not has(cluster, KEY)
-    # The card and the manifest of a large value need space as any small key does.
-    assert all(
-        0 <= old - new <= 200 * has_parts for old, new in zip(before, sizes(cluster), strict=True)
-    )
+    assert sizes(cluster) == before
+    assert not any(stored_parts(cluster))
 
 
 def regional_cache():
@@ -443,27 +443,13 @@ def put_only_in_us(cluster, value):
 
 
 @slow
-@pytest.mark.parametrize("is_cut", [False, True])
-def test_parts_stay_as_long_as_a_manifest_that_has_not_left_another_region(is_cut):
-    cluster = regional_cache()
-    put_only_in_us(cluster, upload(cluster))
-    before = sizes(cluster)[0]
-    if is_cut:
-        cluster.cut("us")
-    cluster.now = Instant(cluster.now + 2_000 * UPLOAD_MS)
-    lower_limit(cluster, 4_000, 1)
-    cluster.advance(15)
-    assert (sizes(cluster)[0], has(cluster, KEY)) == ((before, True) if is_cut else (0, False))
-
-
-@slow
 def test_a_manifest_that_another_region_has_renewed_does_not_outlive_its_parts():
     cluster = regional_cache()
     cluster.put(KEY, manifest := upload(cluster))
     put_only_in_us(cluster, manifest)
     lower_limit(cluster, 4_000, 1)
     cluster.advance(15)
-    assert sizes(cluster) == [0, 0]
+    assert stored_parts(cluster) == [9 * has(cluster, KEY)] * 2
 
 
 @slow
@@ -473,4 +459,4 @@ def test_a_large_value_is_evicted_while_another_region_is_away():
     cluster.cut("us")
     lower_limit(cluster, 4_000, 1)
     cluster.advance(3)
-    assert sizes(cluster)[0] == 0
+    assert sizes(cluster)[0] == stored_parts(cluster)[0] == 0

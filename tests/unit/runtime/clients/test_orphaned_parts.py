@@ -33,13 +33,14 @@ class Memory:
         self.is_mine = True
         self.silent = False
         """Whether one of the replicas does not respond."""
-        self.is_paused = False
+        self.is_paused = self.is_cache = False
         self.leftovers = OrphanCollector(
             self,
             owners=lambda _: OWNERS,
             is_mine=lambda _: self.is_mine,
             now_ms=lambda: self.now_ms,
             is_paused=lambda: self.is_paused,
+            is_space_scarce=lambda _: self.is_cache,
         )
 
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
