@@ -127,10 +127,10 @@ def _add_feed(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_cache(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--keys", type=_positive, default=50_000, metavar="N")
-    parser.add_argument("--resident", type=_positive, default=5_000, help="keys that fit")
-    parser.add_argument("--requests", type=_positive, default=75_000, metavar="N")
-    parser.add_argument("--seconds", type=_duration, default=25.0, help="duration of each run")
+    parser.add_argument("--keys", type=_positive, default=20_000, metavar="N")
+    parser.add_argument("--resident", type=_positive, default=1_000, help="keys that fit")
+    parser.add_argument("--requests", type=_positive, default=24_000, metavar="N")
+    parser.add_argument("--seconds", type=_duration, default=40.0, help="duration of each run")
     _add_folder(parser)
 
 

@@ -1,42 +1,37 @@
 """Compares the hit rate of an evicting keyspace with that of Redis's `allkeys-lru`.
 
-Both stores serve the same Zipfian trace as a look-aside cache: a miss is followed by a write. The
-first third of the trace warms the cache and is not counted. kvnode runs first. Redis then gets the
-memory for as many keys as kvnode held on average, and the trace at the same pace, because its LRU
-clock counts whole seconds.
+Both stores serve the same trace (bench.cache_trace) as a look-aside cache: a miss is followed by a
+write. The first third of the trace warms the cache and is not counted. kvnode runs first. Redis
+then gets the memory for as many keys as kvnode held on average, and the trace at the same pace,
+because of the TTLs and because its LRU clock counts whole seconds.
 """
 
 from __future__ import annotations
 
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import count, islice
 from pathlib import Path
 from random import Random
 from statistics import mean
 from typing import Any, NamedTuple
 
 import kvclient
-from bench import cluster
+from bench import cache_trace, cluster
+from bench.cache_trace import HASH, LIST, MEAN_BYTES, KvnodeCache, Request, typed_commands
 from bench.peers.processes import is_listening, processes, program
 from bench.target import Wanted
-from kvnode.bench.keys import zipfian
 
-_VALUE = b"v" * 1_000
-_KEY = b"key:%08d"
-_BATCH = 50
-_SIZE_SAMPLES = 20
-
-Trace = Sequence[list[bytes]]
-"""Batches of distinct keys."""
+_SIZE_SAMPLES = 40
 
 
 class Store(NamedTuple):
-    """A cache's calls: return the keys that miss, store values, and count the keys."""
+    """A cache's calls. `read` returns whether it was a hit, and stores the value otherwise."""
 
-    missing: Callable[[list[bytes]], list[bytes]]
-    put: Callable[[dict[bytes, bytes]], object]
+    read: Callable[[Request], bool]
+    write: Callable[[Request], object]
+    delete: Callable[[Request], object]
     resident: Callable[[], int]
 
 
@@ -51,13 +46,13 @@ class Outcome(NamedTuple):
 def measure(
     *, keys: int, resident: int, requests: int, seconds: float, parent: Path | None
 ) -> list[dict[str, str]]:
-    """Return a row for kvnode, one for Redis, and one for an exact LRU cache."""
-    server, trace = program("redis-server", "redis-server"), trace_of(keys, requests)
+    """Return a row for kvnode and one for Redis."""
+    server = program("redis-server", "redis-server")
+    trace = [*islice(cache_trace.requests(keys, seed=1), requests)]
     with _kvnode(resident, parent) as store:
         ours = replay(store, trace, seconds)
     with redis_store(server, ours.resident, parent) as store:
         theirs = replay(store, trace, ours.seconds)
-    exact = replay(exact_lru(ours.resident), trace, 0)
     return [
         {
             "cache": name,
@@ -65,61 +60,42 @@ def measure(
             "hit rate, %": f"{each.hit_rate:.1f}",
             "points above Redis": f"{each.hit_rate - theirs.hit_rate:+.1f}",
         }
-        for name, each in (("kvnode", ours), ("Redis allkeys-lru", theirs), ("exact LRU", exact))
+        for name, each in (("kvnode", ours), ("Redis allkeys-lru", theirs))
     ]
 
 
-def trace_of(keys: int, requests: int) -> Trace:
-    """Return a Zipfian trace, which is the same in every run."""
-    draw = zipfian(keys, Random(1))
-    return [[*{_KEY % draw(): None for _ in range(_BATCH)}] for _ in range(0, requests, _BATCH)]
-
-
-def replay(store: Store, trace: Trace, seconds: float) -> Outcome:
+def replay(store: Store, trace: Sequence[Request], seconds: float) -> Outcome:
     """Serve a trace at an even pace, in `seconds` if the store is fast enough."""
-    warm, misses, sizes, began = len(trace) // 3, 0, [], time.monotonic()
+    warm, hits, sizes, began = len(trace) // 3, list[bool](), [], time.monotonic()
     counted = range(warm, len(trace))
     # Random times cannot fall into step with the rounds of eviction.
-    sampled = Random(1).sample(counted, min(len(counted), _SIZE_SAMPLES))
-    for number, batch in enumerate(trace):
+    sampled = {*Random(1).sample(counted, min(len(counted), _SIZE_SAMPLES))}
+    for number, request in enumerate(trace):
         time.sleep(max(0.0, began + seconds * number / len(trace) - time.monotonic()))
         if number in sampled:
             sizes.append(store.resident())
-        if missing := store.missing(batch):
-            store.put(dict.fromkeys(missing, _VALUE))
-        if number >= warm:
-            misses += len(missing)
-    hit_rate = 100 * (1 - misses / sum(map(len, trace[warm:])))
-    return Outcome(hit_rate, round(mean(sizes)), time.monotonic() - began)
-
-
-def exact_lru(resident: int) -> Store:
-    """Return a cache that always evicts the least recently used key."""
-    held: OrderedDict[bytes, bytes] = OrderedDict()
-
-    def missing(keys: list[bytes]) -> list[bytes]:
-        for key in keys:
-            if key in held:
-                held.move_to_end(key)
-        return [key for key in keys if key not in held]
-
-    def put(values: dict[bytes, bytes]) -> None:
-        held.update(values)
-        while len(held) > resident:
-            held.popitem(last=False)
-
-    return Store(missing, put, held.__len__)
+        if request.action != "read":
+            (store.write if request.action == "refresh" else store.delete)(request)
+        else:
+            is_hit = store.read(request)
+            hits += [is_hit] if number >= warm else []
+    return Outcome(100 * mean(hits), round(mean(sizes)), time.monotonic() - began)
 
 
 @contextmanager
 def _kvnode(resident: int, parent: Path | None) -> Iterator[Store]:
-    def missing(keys: list[bytes]) -> list[bytes]:
-        return [key for key, value in zip(keys, db.get_many(keys), strict=True) if value is None]
+    def read(request: Request) -> bool:
+        before = next(computations)
+        if not (pieces := cache.read(request, lambda: next(computations))):
+            cache.write(request, 0)
+        return bool(pieces) and next(computations) == before + 1
 
+    computations = count()
     wanted = Wanted(parent=parent)
     with cluster.started_periodic(wanted) as target, kvclient.Client(target.where) as db:
-        db.alter_keyspace("default", max_bytes=resident * len(_KEY % 0 + _VALUE), evict="lru")
-        yield Store(missing, db.put_many, db.count)
+        db.alter_keyspace("default", max_bytes=resident * MEAN_BYTES, evict="lru")
+        cache = KvnodeCache(db)
+        yield Store(read, lambda request: cache.write(request, 0), cache.delete, db.count)
 
 
 @contextmanager
@@ -127,13 +103,23 @@ def redis_store(server: str, resident: int, parent: Path | None) -> Iterator[Sto
     """Run a Redis server whose `maxmemory` is adjusted so that it holds `resident` keys."""
     import redis  # noqa: PLC0415 -- its client is an optional dependency
 
-    def missing(keys: list[bytes]) -> list[bytes]:
-        return [key for key, value in zip(keys, db.mget(keys), strict=True) if value is None]
+    def read(request: Request) -> bool:
+        if request.kind in (HASH, LIST):
+            found = db.hvals(request.key) if request.kind is HASH else db.lrange(request.key, 0, -1)
+        else:
+            found = db.get(request.key)
+        if not found:
+            write(request)
+        return bool(found)
 
-    def put(values: dict[bytes, bytes]) -> None:
-        db.mset(values)
+    def write(request: Request) -> None:
+        if request.kind in (HASH, LIST):
+            for command in typed_commands(request, 0):
+                db.execute_command(*command)
+        else:
+            db.set(request.key, b"".join(request.kind.value(0)), ex=request.ttl_s or None)
         # Buffers and tables count towards maxmemory too, and their sizes change.
-        room = (resident - db.dbsize()) * len(_VALUE)
+        room = (resident - db.dbsize()) * MEAN_BYTES
         db.config_set("maxmemory", db.info("memory")["used_memory"] + room)
 
     with processes("redis", parent) as running:
@@ -143,4 +129,4 @@ def redis_store(server: str, resident: int, parent: Path | None) -> Iterator[Sto
         running.wait("Redis to listen", lambda: is_listening("127.0.0.1", port))
         db: Any = redis.Redis("127.0.0.1", port)
         with db:
-            yield Store(missing, put, db.dbsize)
+            yield Store(read, write, lambda request: db.delete(request.key), db.dbsize)

@@ -1,10 +1,13 @@
 """A keyspace with `max_bytes` and without eviction, on real processes."""
 
+import random
+
 import pytest
 
 import kvclient
 from kvclient.testing import Cluster
 from kvnode.cli.main import main
+from tests.support.clients.callers import large_value
 from tests.support.clients.resp import RespClient
 from tests.support.processes.nodes import until, wait_for_topology
 
@@ -55,3 +58,73 @@ def test_a_limit_on_existing_data_holds_through_a_crash_until_keys_are_deleted(t
             db.delete_many(FILLERS)
             until(lambda: not any(map(is_full, NODES)), what="free space")
             db.put("new", b"v")
+
+
+@pytest.fixture(scope="module")
+def two_of_three():
+    with Cluster(3, links=False) as cluster:
+        with cluster.client(timeout=60) as db:
+            db.alter_keyspace("default", max_bytes="4MB")
+            db.create_keyspace("cache", max_bytes="1MB", evict="lru")
+            wait_for_topology(db)
+            db.put_if("enables conditional writes", b"", absent=True)
+            db.delete("enables conditional writes")
+        cluster.kill("n3")
+        yield cluster
+
+
+def used_bytes(db, keyspace):
+    return max(each.keyspaces[keyspace]["bytes"] for each in db.status().values() if each)
+
+
+def test_replaced_deleted_and_expired_values_free_their_bytes(two_of_three, tmp_path):
+    (tmp_path / "file").write_bytes(random.Random(0).randbytes(1_500_000))
+    with two_of_three.client(timeout=60) as db:
+        for _ in range(5):
+            assert main(["load", str(tmp_path), "--seeds", two_of_three.seeds]) == 0
+        fields = {b"%d" % number: bytes(10_000) for number in range(300)}
+        for free in (db.hash("hash").delete, lambda: db.hash("hash").expire(0.2)):
+            db.hash("hash").update(fields)
+            with pytest.raises(kvclient.StorageFull):
+                db.put("new", b"v", timeout=1)
+            free()
+            until(lambda: used_bytes(db, "default") < 1_600_000, what="free space")
+        db.delete("file")
+        until(lambda: used_bytes(db, "default") == 0, what="an empty keyspace")
+
+
+def test_replacing_one_value_evicts_no_other(two_of_three):
+    with two_of_three.client(timeout=60) as db:
+        cache, pages = db.keyspace("cache"), {b"%d" % n: bytes(3_000) for n in range(100)}
+        cache.put_many(pages)
+        for number in range(15):
+            cache.delete("list")
+            cache.list("list").extend([bytes(1_000)] * 100)
+            cache.delete("hash")
+            cache.hash("hash").update({b"%d %d" % (number, n): bytes(1_000) for n in range(100)})
+            for key, value in large_value(b"large", [bytes([number]) * 50_000] * 3)[1].items():
+                cache.put(key, value)
+        until(lambda: used_bytes(db, "cache") < 700_000, what="a count without dead data")
+        assert cache.get_many(pages) == [*pages.values()]
+        assert len(cache.get("large")) == 150_000
+
+
+@pytest.mark.parametrize(("value_bytes", "count", "ttl"), [(8, 12_000, None), (20_000, 600, 0.2)])
+def test_a_cache_in_a_small_memory_refuses_no_write(value_bytes, count, ttl):
+    settings = "[limits]\nmemory_store_bytes = 2_000_000\n"
+    with Cluster(3, links=False, settings=settings) as cluster, cluster.client(timeout=60) as db:
+        db.create_keyspace("cache", max_bytes="1MB", evict="lru")
+        wait_for_topology(db)
+        cluster.kill("n3")
+        cache, step = db.keyspace("cache"), count // 30
+        for first in range(0, count, step):
+            keys = [b"%d" % number for number in range(first, first + step)]
+            cache.put_many(dict.fromkeys(keys, bytes(value_bytes)), ttl=ttl)
+        db.put("another keyspace", b"v")
+
+        def lasting_bytes():
+            tombstones = db.status()["n1"].keyspaces["cache"]["waiting_tombstones"]
+            return cluster.metric("n1", "store_bytes") - 450 * tombstones
+
+        until(lambda: lasting_bytes() < 2_000_000, what="a store within its limit")
+        assert ttl or (None not in cache.get_many(keys) and cache.count() > 2_000)
