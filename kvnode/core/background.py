@@ -128,7 +128,9 @@ class Background:
         self.timer_backfill = TimerBackfill(registry, replica.journal)
         self.trimmer = JournalTrimmer(registry, replica, limits.feed_bytes)
         self.recount = Recount(registry, replica.live_bytes)
-        self.evictor = Evictor(registry, replica, coordinator, latches, limits, disk_usage)
+        self.evictor = Evictor(
+            registry, replica, coordinator, latches, limits, lambda: disk_usage().bytes
+        )
         self.journal_handoff = JournalHandoff(registry, replica, is_healthy, limits.feed_bytes)
         self.rollback_check = RollbackCheck(registry, replica, is_healthy)
         self.member_count = MemberCount(registry, replica.live_bytes)

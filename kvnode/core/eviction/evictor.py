@@ -29,7 +29,6 @@ from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.latches.requester import Latches
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
 from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.replica.live_bytes import KeyspaceBytes
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Evict, Keyspace
@@ -84,8 +83,9 @@ class Evictor(Service):
     """Evicts keys while this node exceeds a limit, and at the request of other replicas."""
 
     __slots__ = (
-        "_begins_at", "_caches", "_coordinator", "_disk_usage", "_evictions", "_has_met_peer",
-        "_leaders", "_limits", "_now", "_recency", "_replica", "_reports_at", "_view", "runner",
+        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer",
+        "_leaders", "_limits", "_now", "_recency", "_replica", "_reports_at", "_used_bytes", "_view",
+        "runner",
     )  # fmt: skip
 
     job = JobName.EVICTION
@@ -99,10 +99,10 @@ class Evictor(Service):
         coordinator: Coordinator,
         latches: Latches,
         limits: Limits,
-        disk_usage: Callable[[], DiskUsage],
+        used_bytes: Callable[[], int],
     ) -> None:
         super().__init__(registry)
-        self._limits, self._disk_usage = limits, disk_usage
+        self._limits, self._used_bytes = limits, used_bytes
         self._replica, self._coordinator = replica, coordinator
         self._recency = Recency(replica, coordinator)
         self._leaders = Leaders(replica, coordinator)
@@ -236,7 +236,7 @@ class Evictor(Service):
     def _memory_shortage(self) -> dict[bytes, int]:
         if not self._limits.memory_store_bytes:
             return {}
-        return memory_shortage(self._replica.live_bytes, self._limits, self._disk_usage().bytes)
+        return memory_shortage(self._replica.live_bytes, self._limits, self._used_bytes())
 
     def _remove_dead(self, cache: _Cache, count: KeyspaceBytes) -> None:
         """Start removing the parts and members that no value needs any more."""

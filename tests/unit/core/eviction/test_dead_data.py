@@ -21,7 +21,7 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvproto.parts import Manifest
 from kvproto.typed_keys import MEMBER_MARK, KeyType
-from tests.unit.core.eviction.test_eviction import (
+from tests.unit.core.eviction.caches import (
     KEY,
     VALUE,
     cache,

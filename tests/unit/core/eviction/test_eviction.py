@@ -11,8 +11,8 @@ from kvnode.core.background_messages import EvictKeys, KeysUsed
 from kvnode.core.eviction import sampling
 from kvnode.core.eviction.removal import DELETES_PER_STEP
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.keys import encode_key, head_of, is_part
-from kvnode.core.messages import PutResult, ReplicaRead, ReplicaWrite
+from kvnode.core.keys import head_of
+from kvnode.core.messages import ReplicaRead, ReplicaWrite
 from kvnode.core.recount import Recount
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Evict
@@ -26,32 +26,27 @@ from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Put
 from kvproto.conditional import Action, Condition
 from kvproto.counter_writers import first_writer_id
-from kvproto.parts import Card, Manifest
 from kvproto.reserved import LEASE_KEY_MARK
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.core.cluster import Cluster, nothing
-from tests.support.core.conditional import call, conditional_cluster
+from tests.support.core.conditional import call
 from tests.support.core.scans import scan_all
 from tests.unit.core.builders import DEFAULT, regional_topology
+from tests.unit.core.eviction.caches import (
+    KEY,
+    VALUE,
+    cache,
+    figures,
+    fill,
+    has,
+    key,
+    sizes,
+    stored_parts,
+    upload,
+)
 
 slow = pytest.mark.slow
-VALUE = b"v" * 96
-"""With its key, it takes 100 bytes."""
 HOLDER = b"host:4711:" + b"0f" * 16
-
-
-def key(name, entry=b""):
-    return encode_key(DEFAULT.name, b"%04d" % name if isinstance(name, int) else name, entry)
-
-
-KEY = key(b"k")
-
-
-def cache(max_bytes=1 << 20, members=3, jobs=(JobName.EVICTION, Recount.job), **settings):
-    keyspace = replace(DEFAULT, max_bytes=max_bytes, **{"evict": Evict.LRU, **settings})
-    cluster = conditional_cluster(members, jobs=jobs, keyspaces=[keyspace])
-    cluster.advance(3)
-    return cluster
 
 
 def lower_limit(cluster, max_bytes=1, *numbers):
@@ -61,29 +56,9 @@ def lower_limit(cluster, max_bytes=1, *numbers):
     cluster.advance(0.1)
 
 
-def fill(cluster, numbers):
-    for number in numbers:
-        assert isinstance(cluster.put(key(number), VALUE), PutResult)
-        cluster.advance(0.003)
-    cluster.advance(0.1)
-
-
 def increment(cluster, name):
     write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
     cluster.run(cluster.write_request(Increment(b"5"), name, write_id=write_id))
-
-
-def has(cluster, name):
-    """Return whether any running node has a value, without using the key."""
-    return any(not is_absence(cluster[n].record(name), cluster.wall_ms) for n in cluster.running)
-
-
-def sizes(cluster):
-    return [cluster[n].replica.live_bytes.total(DEFAULT.stored) for n in cluster.running]
-
-
-def figures(cluster, name):
-    return [getattr(cluster[n].node.evictor.figures(DEFAULT), name) for n in cluster.running]
 
 
 def test_the_least_recently_used_keys_are_evicted():
@@ -314,23 +289,6 @@ def test_a_typed_key_goes_whole_and_alone_while_a_node_is_down():
     assert not has(cluster, KEY)
     assert sizes(cluster) == [1_000] * 2
     assert sum(figures(cluster, "evictions")) == 1
-
-
-def upload(cluster, parts=8, name=b"k", number=0):
-    """Store the card and some of the eight parts of a large value, and return its manifest."""
-    manifest = Manifest(size=8_000, part_bytes=1_000, name=number.to_bytes(32))
-    cluster.put(key(manifest.card(name)), Card(count=8, key=name).encoded())
-    for index in range(parts):
-        cluster.put(key(manifest.part(name, index)), bytes(1_000))
-    return manifest.encoded()
-
-
-def stored_parts(cluster):
-    """Return how many parts and cards each running node holds."""
-    return [
-        sum(is_part(name) and not is_absence(host.record(name), 0) for name in host.stored())
-        for host in map(cluster.hosts.get, cluster.running)
-    ]
 
 
 @slow

@@ -1,0 +1,67 @@
+"""Builds an in-memory cluster with a size limit, and inspects it."""
+
+from dataclasses import replace
+
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.keys import encode_key, is_part
+from kvnode.core.messages import PutResult
+from kvnode.core.recount import Recount
+from kvnode.core.ring.topology import Evict
+from kvnode.core.versions.types.table import is_absence
+from kvproto.parts import Card, Manifest
+from tests.support.core.conditional import conditional_cluster
+from tests.unit.core.builders import DEFAULT
+
+VALUE = b"v" * 96
+"""With its key, it takes 100 bytes."""
+
+
+def key(name, entry=b""):
+    return encode_key(DEFAULT.name, b"%04d" % name if isinstance(name, int) else name, entry)
+
+
+KEY = key(b"k")
+
+
+def cache(max_bytes=1 << 20, members=3, jobs=(JobName.EVICTION, Recount.job), **settings):
+    keyspace = replace(DEFAULT, max_bytes=max_bytes, **{"evict": Evict.LRU, **settings})
+    cluster = conditional_cluster(members, jobs=jobs, keyspaces=[keyspace])
+    cluster.advance(3)
+    return cluster
+
+
+def fill(cluster, numbers):
+    for number in numbers:
+        assert isinstance(cluster.put(key(number), VALUE), PutResult)
+        cluster.advance(0.003)
+    cluster.advance(0.1)
+
+
+def has(cluster, name):
+    """Return whether any running node has a value, without using the key."""
+    return any(not is_absence(cluster[n].record(name), cluster.wall_ms) for n in cluster.running)
+
+
+def sizes(cluster):
+    return [cluster[n].replica.live_bytes.total(DEFAULT.stored) for n in cluster.running]
+
+
+def figures(cluster, name):
+    return [getattr(cluster[n].node.evictor.figures(DEFAULT), name) for n in cluster.running]
+
+
+def upload(cluster, parts=8, name=b"k", number=0):
+    """Store the card and some of the eight parts of a large value, and return its manifest."""
+    manifest = Manifest(size=8_000, part_bytes=1_000, name=number.to_bytes(32))
+    cluster.put(key(manifest.card(name)), Card(count=8, key=name).encoded())
+    for index in range(parts):
+        cluster.put(key(manifest.part(name, index)), bytes(1_000))
+    return manifest.encoded()
+
+
+def stored_parts(cluster):
+    """Return how many parts and cards each running node holds."""
+    return [
+        sum(is_part(name) and not is_absence(host.record(name), 0) for name in host.stored())
+        for host in map(cluster.hosts.get, cluster.running)
+    ]
