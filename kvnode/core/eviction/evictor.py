@@ -83,9 +83,8 @@ class Evictor(Service):
     """Evicts keys while this node exceeds a limit, and at the request of other replicas."""
 
     __slots__ = (
-        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer",
-        "_leaders", "_limits", "_now", "_recency", "_replica", "_reports_at", "_used_bytes", "_view",
-        "runner",
+        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer", "_leaders",
+        "_limits", "_now", "_recency", "_replica", "_reports_at", "_used_bytes", "_view", "runner",
     )  # fmt: skip
 
     job = JobName.EVICTION
