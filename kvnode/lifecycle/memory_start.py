@@ -16,6 +16,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.peers.identity import TOPOLOGY, is_identity_key
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.memory_store import MemoryStore
+from kvnode.storage.port import scan_all
 
 
 def open_memory_store(folder: DataDirectory, limits: Limits) -> MemoryStore:
@@ -28,7 +29,7 @@ def open_memory_store(folder: DataDirectory, limits: Limits) -> MemoryStore:
     )
     if not folder.state_path.exists() and (lost := folder.lost_store()):
         store.damage = (lost,)
-    kept = store.spaces.families[Family.META]
+    kept = dict(scan_all(store, Family.META))
     if TOPOLOGY in kept:
         acceptor, batch = Acceptor(), WriteBatch()
         acceptor.load(kept.get(VOTER), kept.get(BALLOT))

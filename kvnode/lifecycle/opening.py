@@ -214,8 +214,10 @@ def _start_node(
     planned = replace(initial_topology(config, cluster_key.cluster_id), epoch=PLANNED_EPOCH)
     begun = start_incarnation(engine, folder, start, born=planned)
     if isinstance(engine, MemoryStore):
-        begun.node.replica.has_repair_space = lambda: engine.free_bytes > 0
-        engine.reclaimable_bytes = partial(reclaimable_bytes, begun.node.replica.live_bytes)
+        replica = begun.node.replica
+        replica.has_repair_space = lambda: engine.free_bytes > 0
+        replica.live_bytes.dropped_memory = partial(engine.keyspace_bytes, replica.is_dropped_name)
+        engine.reclaimable_bytes = partial(reclaimable_bytes, replica.live_bytes)
     else:
         engine.end_start(config.limits.min_free_bytes)
     folder.note_begun()

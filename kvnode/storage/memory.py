@@ -1,18 +1,18 @@
 """The storage engine in memory: one sorted map for each column family.
 
-kvnode.storage.memory_store adds what a node needs to run on it, and the tests add faults. A read
-costs O(1), a change O(log n), and a scan O(log n + pairs).
+kvnode.storage.memory_store adds what a node needs to run on it, and the tests add faults.
+
+A deleted range disappears and stops counting at once, but its memory is freed in steps. Each later
+write frees some of it, and at least as much as it adds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeAlias
-
-from sortedcontainers import SortedDict
 
 from kvnode.core.batch import Change, Family, Range, WriteBatch
 from kvnode.core.constants import MEMORY_ENTRY_BYTES, SCAN_BYTES
+from kvnode.storage.block_map import Block, BlockMap
 from kvnode.storage.port import (
     Found,
     OnRead,
@@ -26,24 +26,23 @@ from kvnode.storage.port import (
     check_warm,
 )
 
-Space: TypeAlias = "SortedDict[bytes, bytes]"
-
 _CLOSED = "the store is closed"
 
 
 class SortedSpaces:
     """The contents of all column families."""
 
-    __slots__ = ("_size", "families")
+    __slots__ = ("_detached", "_maps")
 
     def __init__(self) -> None:
-        self.families: list[Space] = [SortedDict() for _ in Family]
-        self._size = 0
+        self._maps = [BlockMap() for _ in Family]
+        self._detached: list[tuple[Family, Block]] = []
+        """The contents of deleted ranges, whose memory has yet to be freed."""
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
         """Return the value of each key; see `Reader.multi_get`."""
         check_keys(keys)
-        return [*map(self.families[family].get, keys)]
+        return [*self._maps[family].get_many(keys)]
 
     def page(
         self,
@@ -57,49 +56,48 @@ class SortedSpaces:
     ) -> list[tuple[bytes, bytes]]:
         """Return a range of a column family; see `Reader.scan`."""
         check_scan(start, end, limit)
-        values = self.families[family]
-        keys = values.irange(start, end, inclusive=(True, False), reverse=is_reverse)
         pairs: list[tuple[bytes, bytes]] = []
         size = 0
-        for key in self._select(keys, keyspace):
-            pairs.append((key, value := values[key]))
+        for key, value in self._pairs(family, start, end, is_reverse=is_reverse, keyspace=keyspace):
+            pairs.append((key, value))
             size += len(key) + len(value)
             if len(pairs) == limit or size >= SCAN_BYTES:
                 break
         return pairs
 
     def apply(self, changes: Sequence[Change], ranges: Sequence[Range] = ()) -> list[Change]:
-        """Delete `ranges`, then apply `changes`. Return the replaced contents, oldest first."""
+        """Delete `ranges`, then apply `changes`.
+
+        Returns:
+            The contents that were freed: those that `changes` replaced, and some of those in the
+            ranges that this or an earlier call has deleted.
+        """
         check_changes(changes, ranges)
-        deletes: list[Change] = [
-            (family, key, None)
-            for family, start, end in ranges
-            for key in self.families[family].irange(start, end, inclusive=(True, False))
-        ]
-        replaced: list[Change] = []
-        for family, key, value in (*deletes, *changes):
-            values = self.families[family]
-            replaced.append((family, key, old := values.get(key)))
-            if old is not None:
-                self._size -= len(key) + len(old)
-            if value is not None:
-                self._size += len(key) + len(value)
-                values[key] = value
-            elif old is not None:
-                del values[key]
-        return replaced
+        maps, detached = self._maps, self._detached
+        for family, start, end in ranges:
+            detached += [(family, block) for block in maps[family].detach(start, end)]
+        freed = [(family, key, maps[family].swap(key, value)) for family, key, value in changes]
+        if detached:
+            added = sum([MEMORY_ENTRY_BYTES + len(k) + len(v) for _, k, v in changes if v])
+            while detached and added >= 0:
+                family, block = detached.pop()
+                added -= block.size + MEMORY_ENTRY_BYTES * len(block.keys)
+                freed += [(family, key, value) for key, value in block.values.items()]
+        return freed
 
     def count(self) -> int:
         """Return the number of records."""
-        return len(self.families[Family.RECORDS])
+        return self._maps[Family.RECORDS].count
 
     def size_bytes(self) -> int:
         """Return the approximate memory that the contents occupy."""
-        return self._size + MEMORY_ENTRY_BYTES * sum(map(len, self.families))
+        return sum([each.size + MEMORY_ENTRY_BYTES * each.count for each in self._maps])
 
-    def _select(self, keys: Iterable[bytes], keyspace: bytes) -> Iterable[bytes]:
-        """Return the keys that a scan for `keyspace` reports. Skipping none bounds its duration."""
-        return keys
+    def _pairs(
+        self, family: Family, start: bytes, end: bytes | None, *, is_reverse: bool, keyspace: bytes
+    ) -> Iterable[tuple[bytes, bytes]]:
+        """Return the pairs that a scan for `keyspace` reports. Skipping none bounds its time."""
+        return self._maps[family].pairs(start, end, is_reverse=is_reverse)
 
 
 class MemoryEngine:
@@ -167,7 +165,7 @@ class MemoryEngine:
         return position
 
     def tidy(self) -> None:
-        """Do nothing, because a replaced value is freed at once."""
+        """Do nothing, because the writes themselves free all memory."""
 
     def forget_damage(self) -> None:
         """Clear the list of data losses; see `Engine.forget_damage`."""

@@ -12,17 +12,20 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from threading import Lock
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.batch import Change, Family, WriteBatch
+from kvnode.core.constants import MEMORY_ENTRY_BYTES
+from kvnode.core.replica.tombstones import key_in
 from kvnode.storage.durable import write_file
 from kvnode.storage.keyspace_index import KeyspaceIndex
 from kvnode.storage.memory import MemoryEngine, SortedSpaces
 from kvnode.storage.port import Position, StorageError, StorageFenced, check_scan
 
-_RECORDS, _META = Family.RECORDS, Family.META  # Access to enum members is slow.
+# Access to enum members is slow.
+_RECORDS, _META, _TOMBSTONES = Family.RECORDS, Family.META, Family.TOMBSTONES
 
 
 class MemoryStore(MemoryEngine):
@@ -51,12 +54,24 @@ class MemoryStore(MemoryEngine):
         self.reserve_bytes = reserve_bytes
         self.reclaimable_bytes: Callable[[], int] = lambda: 0
         """Returns how much of the contents does not count towards the limit."""
+        self._by_keyspace: dict[bytes, int] = {}
+        """The memory of the records and their tombstone index entries, by stored keyspace name."""
         self._index = KeyspaceIndex(is_empty=True)
         self._saving = Lock()  # The event loop flushes too, when it installs a topology.
         self._kept = self._saved = self._load()
         """The kept pairs. A change replaces the dictionary, so any thread may read it."""
         self.spaces.apply([(_META, key, value) for key, value in self._kept.items()])
-        self._measure()
+
+    @property
+    def free_bytes(self) -> int:
+        """The memory that is left within the limit."""
+        return max(0, self._limit_bytes - self._counted_bytes())
+
+    @property
+    def is_full(self) -> bool:
+        """Whether less than the reserve is left."""
+        beyond = self.spaces.size_bytes() - (self._limit_bytes - self.reserve_bytes)
+        return beyond > 0 and beyond > self.reclaimable_bytes()
 
     @property
     def is_saved(self) -> bool:
@@ -71,6 +86,10 @@ class MemoryStore(MemoryEngine):
         """
         beyond = self._counted_bytes() - (self._limit_bytes - self.reserve_bytes)
         return min(0.5, max(0, beyond) / max(1, 4 * self.reserve_bytes))
+
+    def keyspace_bytes(self, is_wanted: Callable[[bytes], bool]) -> int:
+        """Return the memory of the keyspaces whose stored names `is_wanted` selects."""
+        return sum([size for name, size in [*self._by_keyspace.items()] if is_wanted(name)])
 
     def scan(
         self,
@@ -102,19 +121,33 @@ class MemoryStore(MemoryEngine):
         return reached
 
     def _apply(self, batch: WriteBatch) -> None:
-        changed = self.spaces.apply(batch.changes, batch.ranges)
-        self._index.mark([key for family, key, _ in batch.changes if family == _RECORDS])
-        if names := [key for family, key, _ in changed if family == _META and self._is_kept(key)]:
-            meta = self.spaces.families[_META]
-            self._kept = {key: meta[key] for key in (*self._kept, *names) if key in meta}
-        self._measure()
+        changes = batch.changes
+        freed = self.spaces.apply(changes, batch.ranges)
+        self._count(changes, 1)
+        self._count(freed, -1)
+        self._index.mark([key for family, key, _ in changes if family == _RECORDS])
+        names = [key for family, key, _ in changes if family == _META and self._is_kept(key)]
+        if names or batch.ranges:
+            names += self._kept
+            found = zip(names, self.spaces.multi_get(_META, names), strict=True)
+            kept = {key: value for key, value in found if isinstance(value, bytes)}
+            if kept != self._kept:
+                self._kept = kept
+
+    def _count(self, entries: Iterable[Change], sign: int) -> None:
+        sizes = self._by_keyspace
+        for family, key, value in entries:
+            if value is not None and family in (_RECORDS, _TOMBSTONES):
+                record_key = key if family == _RECORDS else key_in(key)
+                name = record_key[8 : record_key.find(0, 8)]
+                size = sign * (len(key) + len(value) + MEMORY_ENTRY_BYTES)
+                if total := sizes.get(name, 0) + size:
+                    sizes[name] = total
+                else:
+                    del sizes[name]
 
     def _counted_bytes(self) -> int:
         return max(0, self.spaces.size_bytes() - self.reclaimable_bytes())
-
-    def _measure(self) -> None:
-        self.free_bytes = max(0, self._limit_bytes - self._counted_bytes())
-        self.is_full = self.free_bytes < self.reserve_bytes
 
     def _scan_records(
         self, start: bytes, end: bytes | None, limit: int

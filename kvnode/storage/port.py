@@ -11,6 +11,15 @@ Invariants, which tests/contract/test_engine_contract.py checks for every engine
 - After a flush has failed, no later flush succeeds until the engine is reopened.
 - A closed store raises `StorageFenced` for reads and writes. `warm` and `stage` do nothing.
 
+Costs, which tests/contract/test_engine_costs.py checks. Most calls run within a turn, so none may
+take time in proportion to the size of the store, a keyspace or a range:
+- `multi_get`, `cold`, `warm` and `write` cost O(log n) for each of their keys, plus the bytes.
+- `scan` costs O(log n), plus the pairs that it returns. Deleted ranges add nothing. RocksDB also
+  steps over singly deleted keys until it has compacted them, so a queue is read from a cursor.
+- A range deletion visits none of the keys inside the range, apart from a bounded number at its
+  ends. The engine frees their space later, in bounded steps.
+- Counts, sizes and the properties visit no keys.
+
 The preconditions of the calls are the `check_*` functions below. Every engine calls them, including
 the ones that tests use, so a call that RocksDB cannot serve fails in the simulator too. A violation
 is a bug in the caller: it raises `AssertionError` and leaves the store unchanged and usable.

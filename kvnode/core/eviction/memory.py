@@ -7,6 +7,9 @@ let writes succeed all the same:
 - The node evicts while its store is full, not counting what the caches are about to give up.
 - The store counts as full only if it would be so without the caches.
 
+The records of a dropped or flushed keyspace count in neither rule, although the cleanup job
+needs some time to remove them.
+
 Both rules hold up to `CACHE_OVERSHOOT_BYTES`, which bounds the memory of the process.
 """
 
@@ -20,15 +23,17 @@ CACHE_OVERSHOOT_BYTES = 512 << 20
 
 
 def reclaimable_bytes(live_bytes: LiveBytes) -> int:
-    """Return the memory that does not count towards a full store, because eviction can free it."""
-    return min(CACHE_OVERSHOOT_BYTES, sum([count.memory.total for count in live_bytes.caches()]))
+    """Return the memory that does not count towards a full store, because the node can free it."""
+    cached = sum([count.memory.total for count in live_bytes.caches()])
+    return min(CACHE_OVERSHOOT_BYTES, cached + live_bytes.dropped_memory())
 
 
 def memory_shortage(live_bytes: LiveBytes, limits: Limits, used_bytes: int) -> dict[bytes, int]:
     """Return the bytes to free, under the stored name of the largest cache, or nothing."""
     caches = live_bytes.caches()
+    leaving = sum(map(_leaving_bytes, caches)) + live_bytes.dropped_memory()
     # The last quarter of the overshoot is left for the writes that arrive before their evictions.
-    leaving = min(CACHE_OVERSHOOT_BYTES * 3 // 4, sum(map(_leaving_bytes, caches)))
+    leaving = min(CACHE_OVERSHOOT_BYTES * 3 // 4, leaving)
     shortage = used_bytes - leaving - (limits.memory_store_bytes - limits.reserve_bytes)
     if shortage <= 0 or not caches:
         return {}

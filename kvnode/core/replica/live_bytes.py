@@ -17,7 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 
 from kvnode.core.batch import Family, WriteBatch
@@ -218,13 +218,15 @@ class KeyspaceBytes:
 class LiveBytes:
     """The counts of all keyspaces that have a size limit."""
 
-    __slots__ = ("is_changed", "keyspaces", "saved")
+    __slots__ = ("dropped_memory", "is_changed", "keyspaces", "saved")
 
     def __init__(self) -> None:
         self.keyspaces: dict[bytes, KeyspaceBytes] = {}
         """The counts by stored keyspace name."""
         self.saved: dict[bytes, int] = {}
         """The totals that are in the store."""
+        self.dropped_memory: Callable[[], int] = lambda: 0
+        """Returns how much of a store in memory the dropped and flushed keyspaces still occupy."""
         self.is_changed = False
         """Whether `save` must be called at the end of the turn."""
 

@@ -277,6 +277,10 @@ class RecordStore:
         """Return whether the key's keyspace has been dropped."""
         return self._dropped is not None and keyspace_of(key) in self._dropped
 
+    def is_dropped_name(self, stored: bytes) -> bool:
+        """Return whether the keyspace with this stored name has been dropped or flushed."""
+        return self._dropped is not None and stored.decode() in self._dropped
+
     def has_fetched(self, key: StorageKey) -> bool:
         """Return whether the runtime tried to read the key's record for this main loop
         iteration.

@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.batch import Change, Family, Range, WriteBatch
-from kvnode.storage.memory import MemoryEngine, Space
+from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.port import (
     Position,
     StorageDamaged,
@@ -36,7 +36,7 @@ from kvnode.storage.port import (
     check_changes,
 )
 from kvnode.storage.wal_tail import SequenceRange, find_hole
-from tests.support.fakes.spaces import Spaces
+from tests.support.fakes.spaces import Space, Spaces
 
 PAGE_BYTES = 512
 """The unit that a disk writes or loses."""

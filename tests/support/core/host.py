@@ -23,9 +23,9 @@ from kvnode.core.versions.record import decode
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
-from kvnode.storage.memory import Space
 from kvnode.storage.port import ReadFailure, StorageDamaged
 from tests.support.fakes.faulty_engine import FaultyEngine
+from tests.support.fakes.spaces import Space
 from tests.unit.core.builders import CLUSTER_KEY, KEY, NOW, WALL_MS
 
 LIMITS = Limits()

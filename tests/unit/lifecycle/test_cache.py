@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 import redis.asyncio
@@ -10,6 +11,7 @@ import redis.asyncio
 import kvclient
 from kvclient.bounds import KEY_BYTES
 from kvnode.cli.backup.settings import limit_lifted
+from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from tests.unit.lifecycle.builders import Cluster
 from tests.unit.runtime.builders import until
 
@@ -122,3 +124,20 @@ async def test_a_full_node_in_memory_names_its_limit(tmp_path):
         info = await resp.info("memory")
         assert info["used_memory_dataset"] >= info["maxmemory"] == 3 << 20
         assert await resp.config_get("maxmemory") == {"maxmemory": str(3 << 20)}
+
+
+@pytest.mark.parametrize("is_cache", [False, True])
+async def test_a_full_node_in_memory_accepts_writes_before_flushed_data_is_removed(
+    is_cache, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(KeyspaceCleanup, "_is_due", False)
+    cache = 'max_bytes = "1GB"\nevict = "lru"\n' * is_cache
+    cluster = Cluster(tmp_path, 1, f"{cache}[limits]\nmemory_store_bytes = {4 << 20}\n")
+    async with cluster.node() as node, redis.asyncio.from_url(f"redis://{node.address}") as resp:
+        with nullcontext() if is_cache else pytest.raises(redis.exceptions.OutOfMemoryError):
+            for number in range(60):
+                await resp.set(f"k{number}", bytes(100_000))
+        await resp.flushdb()
+        for number in range(25):
+            await resp.set(f"k{number}", bytes(100_000))
+        assert await resp.dbsize() == 25
