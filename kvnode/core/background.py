@@ -126,12 +126,12 @@ class Background:
         self.summaries = SummaryCache(registry, replica, limits.summary_bytes)
         self.expiry_scan = ExpiryScan(registry, replica)
         self.timer_backfill = TimerBackfill(registry, replica.journal)
-        self.trimmer = JournalTrimmer(registry, replica, limits.feed_bytes)
+        self.trimmer = JournalTrimmer(registry, replica)
         self.recount = Recount(registry, replica.live_bytes)
         self.evictor = Evictor(
             registry, replica, coordinator, latches, limits, lambda: disk_usage().bytes
         )
-        self.journal_handoff = JournalHandoff(registry, replica, is_healthy, limits.feed_bytes)
+        self.journal_handoff = JournalHandoff(registry, replica, is_healthy)
         self.rollback_check = RollbackCheck(registry, replica, is_healthy)
         self.member_count = MemberCount(registry, replica.live_bytes)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key

@@ -338,7 +338,9 @@ class Node:
         if self.feed.due_at is not None or self.feed.local.pending:
             is_sure = self._is_time_sure()
             self.feed.run(out, now, wall_ms if is_sure else 0)
-        if EVICTION_SESSION in out.clients:
+        if EVICTION_SESSION in out.clients or (
+            replica.journal.pending and self.background.trimmer.is_needed
+        ):
             self._services.wake()
         elif replica.live_bytes.is_changed or self.coordinator.usage.unreported:
             self._services.wake(Instant(now + EVICTION_DELAY_US))

@@ -341,7 +341,7 @@ class Limits:
         high=1 << 44,
         doc="Disk space for this node's journals of the change feed. Beyond it, the oldest "
         "entries are removed before their retention ends, which can expire a slow consumer's "
-        "cursor.",
+        "cursor. It is capped at an eighth of the disk or of memory_store_bytes.",
     )
     hint_bytes: int = _limit(
         1 << 30,
@@ -350,7 +350,8 @@ class Limits:
         high=1 << 44,
         doc="Disk space for hints that this node stores for unreachable replicas. When it is "
         "full, the node stops acting as a fallback, and anti-entropy repairs the missed "
-        "writes. A value of 0 disables hinted handoff.",
+        "writes. A value of 0 disables hinted handoff. It is capped at an eighth of the disk or "
+        "of memory_store_bytes.",
     )
     hint_age_ms: int = _limit(
         10_800_000,
@@ -496,7 +497,8 @@ class Limits:
         doc="Size of a node's conflict log, which keeps the versions that lost write "
         "conflicts. When the log is nearly full, its oldest entries are removed after an "
         "hour. When it is full, the node's keys keep all their concurrent versions, so "
-        "nothing is lost. With 0, losing versions are never removed.",
+        "nothing is lost. With 0, losing versions are never removed. It is capped at 1/32 of the "
+        "disk or of memory_store_bytes.",
     )
     drain_ms: int = _limit(
         5_000,

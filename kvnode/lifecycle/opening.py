@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import resource
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -210,6 +211,7 @@ def _start_node(
         config_epoch=config.epoch,
         job_failures=inherited_failures(),
         disk_usage=lambda: DiskUsage(engine.size_bytes(), engine.free_bytes),
+        disk_bytes=shutil.disk_usage(folder.path).total,
     )
     planned = replace(initial_topology(config, cluster_key.cluster_id), epoch=PLANNED_EPOCH)
     begun = start_incarnation(engine, folder, start, born=planned)

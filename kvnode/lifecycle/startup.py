@@ -25,6 +25,7 @@ from kvnode.core.handoff.hints import Hints
 from kvnode.core.integrity.rollback import UNCHECKED
 from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.keys import Partition
+from kvnode.core.log_shares import Share, log_shares
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
@@ -82,6 +83,8 @@ class StartOptions:
     """The background jobs that failed before this process restarted itself."""
     disk_usage: Callable[[], DiskUsage] = DiskUsage
     """Returns the used and free space that the node reports to the other members."""
+    disk_bytes: int = 0
+    """The size of the disk that holds the data directory, or 0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +152,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     counted = engine.multi_get(Family.META, [RECORDS])[0] if are_whole else None
     counted = None if isinstance(counted, ReadFailure) else counted
     trees.recount(counted, estimate=engine.approximate_count())
+    shares = log_shares(limits, start.disk_bytes)
     peer_levels = PeerLevels(member.number)
     proposer = _known_agreement(engine, topology, member.number, start.incarnation, peer_levels)
     marks, fences = _known_paxos_state(engine, topology, proposer, start.incarnation)
@@ -159,10 +163,10 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         limits=limits,
         cluster_key=start.cluster_key,
         node_clock=_known_node_clock(engine),
-        hints=_known_hints(engine, limits.hint_bytes),
+        hints=_known_hints(engine, limits.hint_bytes, shares.hints),
         trees=trees,
         marks=marks,
-        conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
+        conflicts=_known_conflicts(engine, shares.conflict_log),
         proposer=proposer,
         job_failures=start.job_failures,
         disk_usage=start.disk_usage,
@@ -171,6 +175,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     node.replica.proofs.fences.load(fences)
     if isinstance(origin := engine.multi_get(Family.META, [ORIGIN])[0], bytes):
         node.replica.journal.origin = JournalOrigin(proposer.voter.store_id, origin)
+    node.replica.journal.share = shares.journal
     node.replica.journal.load(scan_all(engine, Family.META, STATE, STATE_END), topology)
     node.replica.live_bytes.load(scan_all(engine, Family.META, TOTALS, TOTALS_END))
     return node, are_whole
@@ -270,14 +275,14 @@ def _known_node_clock(engine: Engine) -> NodeClock:
     return node_clock
 
 
-def _known_hints(engine: Engine, bytes_max: int) -> Hints:
-    hints = Hints(bytes_max=bytes_max)
+def _known_hints(engine: Engine, bytes_max: int, share: Share) -> Hints:
+    hints = Hints(bytes_max=bytes_max, share=share)
     hints.load(scan_all(engine, Family.HINTS))
     return hints
 
 
-def _known_conflicts(engine: Engine, bytes_max: int) -> ConflictLog:
-    log = ConflictLog(bytes_max=bytes_max)
+def _known_conflicts(engine: Engine, share: Share) -> ConflictLog:
+    log = ConflictLog(bytes_max=share.bytes_max, entry_bytes=share.entry_bytes)
     open_now = sum(1 for _ in scan_all(engine, Family.CONFLICTS))
     log.load(open_now, scan_all(engine, Family.CONFLICT_LOG))
     return log

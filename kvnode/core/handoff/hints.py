@@ -16,7 +16,7 @@ node clocks (summaries of the writes seen) would never advance past them.
 Invariants:
 - A hint is removed only if its owner has it durably, it has expired and w owners have it, or it is
   damaged.
-- A write that would exceed `hint_bytes` is refused.
+- A write that would exceed `hint_bytes`, or the hints' share of the store, is refused.
 - A hint that receives a newer write during its delivery is kept.
 - The per-owner statistics (`HintLedger`) always equal a fresh count of the stored hints.
 """
@@ -32,6 +32,7 @@ import mmh3
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey
+from kvnode.core.log_shares import UNLIMITED, Share
 from kvnode.core.messages import NodeNumber
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record
 from kvnode.core.versions.merge import sync
@@ -55,7 +56,7 @@ class UnreadableHint(Exception):
 
 
 class HintsFull(Exception):
-    """Raised when storing a hint would take this node's hints over the `hint_bytes` size limit."""
+    """Raised when storing a hint would take this node's hints over their size limit."""
 
 
 class Hint(NamedTuple):
@@ -196,13 +197,16 @@ class Hints:
     """
 
     __slots__ = (
-        "_batch", "_bytes", "_bytes_max", "_found", "_sent", "_unreadable", "_wall_ms", "is_active",
-        "ledgers",
+        "_batch", "_bytes", "_bytes_max", "_found", "_occupied", "_sent", "_share", "_unreadable",
+        "_wall_ms", "is_active", "ledgers",
     )  # fmt: skip
 
-    def __init__(self, *, bytes_max: int) -> None:
+    def __init__(self, *, bytes_max: int, share: Share = UNLIMITED) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
+        self._share = share
+        self._occupied = 0
+        """How much of the share the stored hints occupy."""
         self._found: dict[bytes, bytes | None] = {}
         self._unreadable: Set[bytes] = frozenset()
         self._batch = WriteBatch()
@@ -239,6 +243,11 @@ class Hints:
         self._batch = batch
         self._wall_ms = wall_ms
         self.is_active = bool(found or unreadable or self._sent)
+
+    @property
+    def bytes_max(self) -> int:
+        """The lower one of the two size limits."""
+        return min(self._bytes_max, self._share.bytes_max)
 
     @property
     def pending(self) -> int:
@@ -284,13 +293,11 @@ class Hints:
             gone = _gone(key, before, record)
             hint = Hint(before.created_ms, max(w, before.w), encoded, gone)
         value = encode_hint(hint)
-        growth = len(value) - len(old or b"")
-        if hint.gone and growth > 0 and self._bytes + growth > self._bytes_max:
+        if hint.gone and not self._fits(name, old, value):
             # Space is short, so omit the optional list of superseded versions rather than refuse
             # the write.
             value = encode_hint(hint._replace(gone=()))
-            growth = len(value) - len(old or b"")
-        if growth > 0 and self._bytes + growth > self._bytes_max:
+        if not self._fits(name, old, value):
             self._ledger(owner).refused += 1
             raise HintsFull
         if old:
@@ -356,6 +363,14 @@ class Hints:
             assert ledger.pending == sum(ledger.by_second.values()) >= 0
             assert all(count > 0 for count in ledger.by_second.values())
 
+    def _fits(self, name: bytes, old: bytes | None, new: bytes) -> bool:
+        growth = len(new) - len(old or b"")
+        cost = growth if old else self._share.cost(name, len(new))
+        return growth <= 0 or (
+            self._bytes + growth <= self._bytes_max
+            and self._occupied + cost <= self._share.bytes_max
+        )
+
     def _record(self, name: bytes, key: StorageKey) -> Record:
         if name in self._unreadable:
             raise UnreadableHint
@@ -382,6 +397,7 @@ class Hints:
 
     def _enter(self, name: bytes, size: int, created_ms: int) -> None:
         self._bytes += size
+        self._occupied += self._share.cost(name, size)
         ledger = self._ledger(split_hint_key(name)[0])
         ledger.pending += 1
         ledger.bytes += size
@@ -390,6 +406,7 @@ class Hints:
 
     def _strike(self, name: bytes, size: int, created_ms: int) -> None:
         self._bytes -= size
+        self._occupied -= self._share.cost(name, size)
         ledger = self._ledger(split_hint_key(name)[0])
         ledger.pending -= 1
         ledger.bytes -= size

@@ -28,7 +28,7 @@ from kvnode.core.journal_messages import JournalCopy, JournalResponse, JournalSo
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Scan, Scanned, Status
 from kvnode.core.replica.journal import KeyspaceJournal
-from kvnode.core.replica.journal_format import block_key, blocks_after, last_position
+from kvnode.core.replica.journal_format import block_key, blocks_after, copy_name, last_position
 from kvnode.core.replica.replica import Replica
 
 _HEIRS = 2
@@ -62,7 +62,7 @@ class JournalHandoff(Service):
     """Sends this node's journals when it leaves, and stores those of other departing nodes."""
 
     __slots__ = (
-        "_bytes_max", "_copied", "_due_at", "_failures", "_is_healthy", "_is_leaving", "_replica",
+        "_copied", "_due_at", "_failures", "_is_healthy", "_is_leaving", "_replica",
         "_request",
     )  # fmt: skip
 
@@ -75,10 +75,9 @@ class JournalHandoff(Service):
         registry: Registry,
         replica: Replica,
         is_healthy: Callable[[NodeNumber], bool],
-        bytes_max: int,
     ) -> None:
         super().__init__(registry)
-        self._replica, self._is_healthy, self._bytes_max = replica, is_healthy, bytes_max
+        self._replica, self._is_healthy = replica, is_healthy
         self._is_leaving = False
         self._copied: dict[tuple[NodeNumber, JournalSource], int] = {}
         """The position up to which an heir has stored a journal."""
@@ -205,8 +204,9 @@ class JournalHandoff(Service):
 
     def _store(self, request: JournalCopy) -> JournalResponse:
         replica, journal = self._replica, self._replica.journal
-        size = sum(len(block) for _, block in request.blocks)
-        if replica.refuses is not None or (size and journal.size + size > self._bytes_max):
+        share, any_key = journal.share, block_key(copy_name(journal.id, request.source), 0)
+        size = sum(share.cost(any_key, len(block)) for _, block in request.blocks)
+        if replica.refuses is not None or (size and journal.size + size > share.bytes_max):
             return JournalResponse(request.id, Status.REFUSED_FULL)
         member = replica.topology.by_number(replica.number)
         if member is None or not member.stays:
@@ -217,7 +217,7 @@ class JournalHandoff(Service):
         for position, block in request.blocks:
             if position > copy.last:
                 replica.batch.put(Family.META, key := block_key(copy.name, position), block)
-                copy.size += len(key) + len(block)
+                copy.size += share.cost(key, len(block))
         copy.last = max(copy.last, request.reached)
         journal.mark_changed(copy)
         return JournalResponse(request.id, Status.DONE, end=copy.last)

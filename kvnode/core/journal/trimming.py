@@ -1,4 +1,4 @@
-"""Removes the journal entries that are older than their retention, or exceed `feed_bytes`.
+"""Removes the journal entries that are older than their retention, or exceed the journal's share.
 
 Consumers have no influence on this. A keyspace's `trimmed` position changes in the batch that
 deletes its blocks, so a consumer that has missed an entry always finds out.
@@ -9,6 +9,7 @@ from __future__ import annotations
 from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Registry, Service, Tick
+from kvnode.core.log_shares import JOURNAL_SLACK_BYTES
 from kvnode.core.messages import Instant, Scan, Scanned
 from kvnode.core.replica.journal import KeyspaceJournal
 from kvnode.core.replica.journal_format import block_time, blocks_after, last_position
@@ -21,19 +22,24 @@ _INTERVAL_MS = 1_000
 
 
 class JournalTrimmer(Service):
-    """Checks the journal once a second, and deletes its oldest blocks as necessary."""
+    """Deletes the journal's oldest blocks, once a second and whenever it has outgrown its share."""
 
-    __slots__ = ("_bytes_max", "_due_at", "_reading", "_replica")
+    __slots__ = ("_due_at", "_reading", "_replica")
 
     job = JobName.FEED
 
-    def __init__(self, registry: Registry, replica: Replica, bytes_max: int) -> None:
+    def __init__(self, registry: Registry, replica: Replica) -> None:
         super().__init__(registry)
         self._replica = replica
-        self._bytes_max = bytes_max
         self._due_at = Instant(0)
         self._reading: dict[int, KeyspaceJournal] = {}
         """The keyspaces whose oldest blocks are being read, by the ids of their scans."""
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the journal has grown too much to wait for the next check."""
+        journal = self._replica.journal
+        return not self._reading and journal.size > journal.share.bytes_max + JOURNAL_SLACK_BYTES
 
     def next_wake(self) -> Instant | None:
         """Return when the next check is due."""
@@ -42,13 +48,17 @@ class JournalTrimmer(Service):
     def on_time(self, tick: Tick) -> None:
         """Read the oldest blocks of the keyspaces that may have some to remove."""
         journal = self._replica.journal
-        if not journal.keyspaces or self._reading or tick.now < self._due_at:
+        if (
+            not journal.keyspaces
+            or self._reading
+            or (tick.now < self._due_at and not self.is_needed)
+        ):
             return
         self._due_at = Instant(tick.now + 1_000 * _INTERVAL_MS)
         for keyspace in journal.stored:
             if keyspace.size and _is_outdated(keyspace, tick):
                 self._read(keyspace, tick)
-        if journal.size > self._bytes_max and not self._reading:
+        if journal.size > journal.share.bytes_max and not self._reading:
             self._read_oldest(tick)
 
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
@@ -58,7 +68,7 @@ class JournalTrimmer(Service):
         if not event.pairs or not is_current or not tick.has_disk_space:
             return
         others = [each for each in journal.stored if each.size and each is not keyspace]
-        allowed = self._bytes_max - sum(each.size for each in others)
+        allowed = journal.share.bytes_max - sum(each.size for each in others)
         others_ms = min((each.oldest_ms for each in others), default=None)
         for name, block in event.pairs:
             keyspace.oldest_ms = block_time(block) >> LOGICAL_BITS
@@ -68,7 +78,7 @@ class JournalTrimmer(Service):
                 break
             self._replica.batch.delete(Family.META, name)
             keyspace.trimmed = last_position(name)
-            keyspace.size -= len(name) + len(block)
+            keyspace.size -= journal.share.cost(name, len(block))
             journal.mark_changed(keyspace)
         else:
             if keyspace.size:

@@ -9,8 +9,9 @@ entry shows which value lost to which, and is enough to restore the losing value
 written before the loser is removed from its record, so after a crash a conflict that is still
 unresolved can have entries too.
 
-The conflict log never exceeds `conflict_log_bytes`. Its counts of entries and bytes are exact,
-except that an entry can be counted twice if it is logged again much later.
+The conflict log never exceeds its share of the store (kvnode.core.log_shares). Its counts of
+entries and bytes are exact, except that an entry can be counted twice if it is logged again much
+later.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import NamedTuple
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import LOGGED_NAMES_MAX
 from kvnode.core.keys import StorageKey, is_member, is_storage_key
+from kvnode.core.log_shares import Share
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote, find
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, encode
@@ -126,11 +128,11 @@ class ConflictLog:
     """
 
     __slots__ = (
-        "_bytes_max", "_recent", "bytes", "changes", "entries", "open", "open_members", "removed",
+        "_recent", "_share", "bytes", "changes", "entries", "open", "open_members", "removed",
     )  # fmt: skip
 
-    def __init__(self, *, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
+    def __init__(self, *, bytes_max: int, entry_bytes: int = 0) -> None:
+        self._share = Share(bytes_max, entry_bytes)
         self._recent: dict[bytes, None] = {}
         """The keys of recent conflict log entries, so that an entry logged twice is counted
         once.
@@ -147,7 +149,7 @@ class ConflictLog:
         """
         self.entries = 0
         self.bytes = 0
-        """The total size in bytes of the keys and values in the conflict log."""
+        """The space that the entries of the conflict log occupy, by `Share.cost`."""
         self.removed = 0
         """The number of conflict log entries removed since startup. If this number has changed
         since a scan of the conflict log, the scan's result may be outdated.
@@ -163,7 +165,7 @@ class ConflictLog:
         self.open = conflicts
         for name, value in entries:
             self.entries += 1
-            self.bytes += len(name) + len(value)
+            self.bytes += self._share.cost(name, len(value))
             self._remember(name)
 
     @property
@@ -190,8 +192,8 @@ class ConflictLog:
     def add_encoded(self, batch: WriteBatch, pairs: Iterable[tuple[bytes, bytes]]) -> bool:
         """Do the same as `add`, for entries that are already encoded as (key, value)."""
         new = {name: value for name, value in pairs if name not in self._recent}
-        size = sum(len(name) + len(value) for name, value in new.items())
-        if self.bytes + size > self._bytes_max:
+        size = sum(self._share.cost(name, len(value)) for name, value in new.items())
+        if self.bytes + size > self._share.bytes_max:
             return False
         for name, value in new.items():
             batch.put(Family.CONFLICT_LOG, name, value)
@@ -203,7 +205,7 @@ class ConflictLog:
     @property
     def is_nearly_full(self) -> bool:
         """Whether the conflict log has used more than three quarters of its size limit."""
-        return 4 * self.bytes > 3 * self._bytes_max
+        return 4 * self.bytes > 3 * self._share.bytes_max
 
     def purge(self, batch: WriteBatch, pairs: Iterable[tuple[bytes, bytes]], *, end: bytes) -> int:
         """Delete the conflict log entries in `pairs` whose keys sort before `end`.
@@ -224,7 +226,7 @@ class ConflictLog:
         counters.
         """
         batch.delete(Family.CONFLICT_LOG, name)
-        self.bytes -= len(name) + len(value)
+        self.bytes -= self._share.cost(name, len(value))
         self.entries -= 1
         self.removed += 1
         assert self.entries >= 0 and self.bytes >= 0

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from kvnode.core.batch import Change, Family, WriteBatch
 from kvnode.core.journal_messages import JournalSource
 from kvnode.core.keys import StorageKey, is_part, sort_part_at
+from kvnode.core.log_shares import UNLIMITED
 from kvnode.core.replica.journal_format import (
     KEYSPACE_STATE,
     NODE_STATE,
@@ -114,7 +115,7 @@ class KeyspaceJournal:
     trimmed: int
     last: int
     size: int = 0
-    """The bytes of the stored blocks and their keys."""
+    """The space that the stored blocks occupy, by `Share.cost`."""
     backfill_from: bytes = _FIRST_KEY
     """The storage key from which records may lack their timers. It is empty once none does."""
     timers: list[Change] = field(default_factory=list)
@@ -129,11 +130,13 @@ class Journal:
 
     __slots__ = (
         "_clock", "_discarded", "_expired", "_saved", "copies", "end", "expired_until",
-        "keyspaces", "origin", "pending", "scanned_until", "written_turn",
+        "keyspaces", "origin", "pending", "scanned_until", "share", "written_turn",
     )  # fmt: skip
 
     def __init__(self, clock: HybridClock) -> None:
         self.origin = JournalOrigin()
+        self.share = UNLIMITED
+        """The limit on `size`, which kvnode.core.journal.trimming enforces."""
         self.end = 0
         """The last position that earlier turns have used."""
         self.written_turn = 0
@@ -355,7 +358,7 @@ class Journal:
                 block = encode_block(
                     time, some, states[start : start + BLOCK_ENTRIES], self._expired
                 )
-                keyspace.size += len(key) + len(block)
+                keyspace.size += self.share.cost(key, len(block))
                 changes.append((_META, key, block))
             extent = KEYSPACE_STATE.pack(keyspace.trimmed, keyspace.last, keyspace.size)
             changes.append((_META, STATE + name, extent + keyspace.backfill_from))

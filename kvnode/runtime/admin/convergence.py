@@ -41,7 +41,7 @@ class ConvergenceCalls:
         return kv_pb2.Hints(
             node=self._id,
             ledgers=[self._ledger(*entry) for entry in sorted(node.hints.ledgers.items())],
-            bytes_max=node.limits.hint_bytes,
+            bytes_max=node.hints.bytes_max,
             under_way=node.handoff.in_flight,
         )
 

@@ -26,7 +26,7 @@ def test_hints_are_reported_per_target_node() -> None:
     keep(served, 3, at_ms=WALL_MS + 5_000)
     keep(served, 2)
     hints = ask(care(served), "GetHints", kv_pb2.GetHintsRequest(), kv_pb2.Hints)
-    assert (hints.node, hints.bytes_max) == ("n1", served.limits.hint_bytes)
+    assert (hints.node, hints.bytes_max) == ("n1", 1 << 20)
     two, three = hints.ledgers
     assert (two.owner, two.pending, two.oldest_ms) == ("n2", 1, WALL_MS)
     assert (three.owner, three.pending, three.oldest_ms) == ("n3", 1, WALL_MS + 5_000)
