@@ -13,6 +13,7 @@ import pytest
 
 from kvnode.core.features import CURRENT_LEVEL
 from kvnode.core.journal import handoff
+from kvnode.core.log_shares import Share
 from kvnode.core.ring.membership import RemoveNode
 from tests.sim.run import run
 from tests.sim.scenarios.feed_stage import KEY, SINGLE, STRICT, FeedStage
@@ -122,7 +123,7 @@ def test_removal_proceeds_and_expires_a_cursor_if_no_member_can_be_an_heir(obsta
         monkeypatch.setattr(handoff, "FeatureLevel", newer)
     else:
         for host in stage.world.hosts.values():
-            host.incarnation.background.journal_handoff._bytes_max = 0
+            host.incarnation.replica.journal.share = Share(0)
     stage.rebalance(RemoveNode(f"n{stage.nodes[0]}"))
     stage.check()
     assert stage.workloads.outcomes()["consume expired"] == 1

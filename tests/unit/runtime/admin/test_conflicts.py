@@ -10,6 +10,7 @@ import pytest
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key
+from kvnode.core.log_shares import Share
 from kvnode.core.messages import Event
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
@@ -46,7 +47,7 @@ class Store:
             self.node, validator(self.node.topology), self.engine, self._submit
         )
         self.log = self.node.replica.conflicts
-        self.log._bytes_max = 1 << 20
+        self.log._share = Share(1 << 20)
 
     def _submit(self, event: Event) -> None:
         assert self.pump is not None
