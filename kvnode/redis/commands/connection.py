@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.redis.commands.client import label, user_name
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.table import Allowed, command
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer, syntax_error
-from kvnode.redis.protocol.replies import OK, CommandError, Reply, Status, shown
+from kvnode.redis.protocol.replies import OK, CommandError, Reply, Status, WrongArity, shown
 from kvnode.redis.state.logins import DEFAULT_USER, wrong_password
 from kvnode.redis.state.session import Session
 
@@ -23,7 +22,7 @@ _ALWAYS = Allowed.BEFORE_AUTH | Allowed.IN_MULTI | Allowed.WHILE_SUBSCRIBED
 def ping(session: Session, arguments: list[bytes]) -> Reply:
     """Return PONG, or the argument."""
     if len(arguments) > 2:
-        raise wrong_arity("PING")
+        raise WrongArity("PING")
     if session.is_subscribed and session.protocol == 2:
         return [b"pong", arguments[1] if len(arguments) == 2 else b""]
     return arguments[1] if len(arguments) == 2 else _PONG

@@ -6,13 +6,12 @@ from typing import Final
 
 from kvnode.core.users.rights import Role
 from kvnode.redis.commands.key_copies import run_handler
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import READS, Availability, Keys, Order, command
 from kvnode.redis.monitoring.slow_log import ENTRIES_MAX, SLOW_US
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.arguments import integer, integer_or_none, syntax_error
-from kvnode.redis.protocol.replies import OK, CommandError, Reply
+from kvnode.redis.protocol.replies import OK, CommandError, Reply, WrongArity
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed import sketches
 from kvnode.redis.typed.keys import Span, TypedKey
@@ -83,7 +82,7 @@ def _require_admin(session: Session, _: list[bytes]) -> None:
 def slowlog_get(session: Session, arguments: list[bytes]) -> Reply:
     """Return the latest slow commands."""
     if len(arguments) > 3:
-        raise wrong_arity("SLOWLOG GET")
+        raise WrongArity("SLOWLOG GET")
     count = integer_or_none(arguments[2]) if arguments[2:] else 10
     if count is None or count < -1:
         raise CommandError("count should be greater than or equal to -1")

@@ -26,13 +26,11 @@ from kvnode.redis.values.headers import find_keys, retire_if_empty
 from kvnode.runtime.clients.requests import Write
 from kvproto.expiry import NEVER, stored_expiry
 
-_AS_EXPIRE = "The differences of EXPIRE apply."
 
-
-def _sets_ttl(name: str, differences: str) -> Callable[[Handler], Handler]:
+def _sets_ttl(name: str) -> Callable[[Handler], Handler]:
     return command(
-        name, -3, keys=ONE_KEY, roles=WRITES, reads_if=lambda arguments: len(arguments) > 3,
-        order=Order.WRITE, availability=Availability.READ_AND_WRITE, differences=differences,
+        name, -3, keys=ONE_KEY, roles=WRITES, order=Order.WRITE,
+        availability=Availability.READ_AND_WRITE,
     )  # fmt: skip
 
 
@@ -42,28 +40,25 @@ def _reads_ttl(name: str) -> Callable[[Handler], Handler]:
     )
 
 
-@_sets_ttl(
-    "EXPIRE",
-    "NX, XX, GT and LT need the right to read as well. Without them, the right to write is enough.",
-)
+@_sets_ttl("EXPIRE")
 def expire(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's TTL in seconds."""
     return _set_expiry(session, arguments, times.SECONDS)
 
 
-@_sets_ttl("PEXPIRE", _AS_EXPIRE)
+@_sets_ttl("PEXPIRE")
 def pexpire(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's TTL in milliseconds."""
     return _set_expiry(session, arguments, times.MILLISECONDS)
 
 
-@_sets_ttl("EXPIREAT", _AS_EXPIRE)
+@_sets_ttl("EXPIREAT")
 def expireat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's expiry as a Unix time in seconds."""
     return _set_expiry(session, arguments, times.UNIX_SECONDS)
 
 
-@_sets_ttl("PEXPIREAT", _AS_EXPIRE)
+@_sets_ttl("PEXPIREAT")
 def pexpireat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's expiry as a Unix time in milliseconds."""
     return _set_expiry(session, arguments, times.UNIX_MILLISECONDS)

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.writes.counters import restart_id
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.table import (
     ONE_KEY,
     READS_AND_WRITES,
@@ -22,7 +21,7 @@ from kvnode.redis.execution.table import (
 )
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.arguments import integer
-from kvnode.redis.protocol.replies import OK, CommandError, Pairs, Reply
+from kvnode.redis.protocol.replies import OK, CommandError, Pairs, Reply, WrongArity
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import (
     ID_BYTES,
@@ -43,6 +42,7 @@ from kvnode.redis.typed.member_scans import (
 from kvnode.redis.typed.member_writes import write_members
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.redis.values import floats, increments
+from kvnode.redis.values.access import for_writer
 from kvnode.redis.values.rewrites import Target
 from kvnode.redis.values.stored import Update
 from kvproto.expiry import NEVER
@@ -76,7 +76,7 @@ def field_of(member: Member) -> bytes:
 def hset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set fields of a hash, and return how many of them are new."""
     if len(arguments) % 2:
-        raise wrong_arity(arguments[0].decode())
+        raise WrongArity(arguments[0].decode())
     changes = dict(zip(map(field_name, arguments[2::2]), arguments[3::2], strict=True))
     return len(changes) - (yield from write_members(session, arguments[1], KeyType.HASH, changes))
 
@@ -105,7 +105,7 @@ def hdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "HSETNX", 4, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    "HSETNX", 4, keys=ONE_KEY, roles=WRITES, availability=Availability.MAJORITY,
     differences="It is a conditional write, so only one caller sets the field.",
 )  # fmt: skip
 def hsetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
@@ -121,7 +121,7 @@ def hsetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         yield from key.create()
         return Update(value, NEVER)
 
-    return (yield from key.rewrite(name, plan))
+    return (yield from for_writer(session, [key.key], key.rewrite(name, plan)))
 
 
 @command(

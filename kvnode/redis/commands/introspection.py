@@ -237,11 +237,13 @@ def _key_specifications(each: Command) -> Iterator[dict[str, Any]]:
             "find_keys": {"type": kind, "spec": find},
         }
 
-    keys, (first, others) = each.keys, each.key_roles
-    if keys.first:
-        last = keys.last if keys.last < 0 else keys.last - keys.first
-        roles = each.roles if last else first
-        yield specification(roles, keys.first, "range", lastkey=last, keystep=keys.step, limit=0)
+    keys, (first, others) = each.routing, each.key_roles
+    ranges = [(first, keys.first, keys.last)] if keys.first else []
+    if first != others and keys.last != keys.first:
+        ranges = [(first, keys.first, keys.first), (others, keys.first + 1, keys.last)]
+    for roles, start, end in ranges:
+        last = end if end < 0 else end - start
+        yield specification(roles, start, "range", lastkey=last, keystep=keys.step, limit=0)
     if keys.count_at:
         yield specification(others, keys.count_at, "keynum", keynumidx=0, firstkey=1, keystep=1)
     if keys.keyword:
@@ -254,7 +256,7 @@ def _info(name: bytes) -> list[Any]:
         name.lower(),
         own.arity if own else -2,
         _statuses(_flags(name) + (["movablekeys"] if own and own.keys.find else [])),
-        *(own.keys[:3] if own else (0, 0, 0)),
+        *(own.routing[:3] if own else (0, 0, 0)),
         _statuses(_categories(name)),
         Members(),
         Members(_key_specifications(own) if own else ()),
@@ -279,8 +281,9 @@ def _arguments(each: Command) -> list[dict[str, Any]]:
     """Return the arguments as far as the table knows them, for the hints of redis-cli."""
     places = range(len(each.name.split()), abs(each.arity))
     keys = each.keys._replace(find=None).of([b"%d" % place for place in range(abs(each.arity))])
+    has_two = each.key_roles.first != each.key_roles.others
     arguments: list[dict[str, Any]] = [
-        {"name": "key", "type": "key", "key_spec_index": 0}
+        {"name": "key", "type": "key", "key_spec_index": int(has_two and place > each.keys.first)}
         if b"%d" % place in keys
         else {"name": "argument", "type": "string"}
         for place in places

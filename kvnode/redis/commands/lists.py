@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.table import (
     MOVES,
     ONE_KEY,
@@ -22,7 +21,7 @@ from kvnode.redis.execution.table import (
 )
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import INT64_MAX, integer, integer_or_none, syntax_error
-from kvnode.redis.protocol.replies import NULL_ARRAY, OK, CommandError, Reply
+from kvnode.redis.protocol.replies import NULL_ARRAY, OK, CommandError, Reply, WrongArity
 from kvnode.redis.state.list_entries import CLAIM_BYTES
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import block, has_left, timeout_of
@@ -258,7 +257,7 @@ def blmpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 def _pop_one_list(session: Session, arguments: list[bytes], end: bytes) -> Steps[Reply]:
     if len(arguments) > 3:
-        raise wrong_arity(arguments[0].decode())
+        raise WrongArity(arguments[0].decode())
     if len(arguments) == 2:
         found = yield from _pop_first(session, arguments[1:2], end, 1)
         return found[1][0] if found else None

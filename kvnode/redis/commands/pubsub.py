@@ -20,12 +20,11 @@ from kvnode.redis.cluster.broker import (
 )
 from kvnode.redis.cluster.event_channels import may_receive_events
 from kvnode.redis.commands.subscriber_counts import count_subscribers
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.rights import Denied
-from kvnode.redis.execution.table import Allowed, Availability, command
+from kvnode.redis.execution.table import ALL_KEYS, ONE_KEY, Allowed, Availability, command
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.patterns import Pattern
-from kvnode.redis.protocol.replies import CommandError, Push, Reply, Several, shown
+from kvnode.redis.protocol.replies import CommandError, Push, Reply, Several, WrongArity, shown
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.cursors import Matcher
 from kvnode.runtime.peers.publications import Publication
@@ -92,6 +91,7 @@ def publish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "SPUBLISH",
     3,
+    channels=ONE_KEY,
     check=_require_writable,
     availability=Availability.REACHABLE,
     differences=_PUBLISHING,
@@ -129,6 +129,7 @@ def psubscribe(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "SSUBSCRIBE",
     -2,
+    channels=ALL_KEYS,
     check=_require_readable,
     allowed=_CHANGES_SUBSCRIPTIONS,
     availability=Availability.REACHABLE,
@@ -151,7 +152,9 @@ def punsubscribe(session: Session, arguments: list[bytes]) -> Reply:
     return _unsubscribe(session, Kind.PATTERN, arguments[1:])
 
 
-@command("SUNSUBSCRIBE", -1, allowed=_CHANGES_SUBSCRIPTIONS, differences=_NOT_IN_MULTI)
+@command(
+    "SUNSUBSCRIBE", -1, channels=ALL_KEYS, allowed=_CHANGES_SUBSCRIPTIONS, differences=_NOT_IN_MULTI
+)
 def sunsubscribe(session: Session, arguments: list[bytes]) -> Reply:
     """End the subscriptions to some shard channels, or to all."""
     return _unsubscribe(session, Kind.SHARD_CHANNEL, arguments[1:])
@@ -251,7 +254,7 @@ def _confirmation(session: Session, kind: Kind, verb: bytes, name: bytes | None)
 
 def _list_channels(session: Session, kind: Kind, arguments: list[bytes]) -> Steps[Reply]:
     if len(arguments) > 3:
-        raise wrong_arity(f"PUBSUB {arguments[1].decode()}")
+        raise WrongArity(f"PUBSUB {arguments[1].decode()}")
     user, channels = session.user(), session.host.broker.names(kind)
     if len(arguments) == 3:
         _require_size("a pattern", arguments[2], PATTERN_BYTES_MAX)

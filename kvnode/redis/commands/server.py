@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 
 import kvnode
+from kvnode.core.messages import ErrorCode
 from kvnode.core.ring.keyspaces.notification_flags import FLAGS, normalized_flags
 from kvnode.core.ring.types import Durability, Evict
 from kvnode.core.users.rights import Role
@@ -23,7 +24,7 @@ from kvnode.redis.commands.key_estimates import keyspace_section, refresh_estima
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import Availability, command
 from kvnode.redis.monitoring.slow_log import ENTRIES_MAX, SLOW_US
-from kvnode.redis.monitoring.stats import LOOKUPS
+from kvnode.redis.monitoring.stats import LOOKUPS, UNKNOWN
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.arguments import syntax_error
 from kvnode.redis.protocol.patterns import Pattern
@@ -60,7 +61,7 @@ def time(session: Session, _: list[bytes]) -> Reply:
     "`maxmemory`, its policy, `used_memory_dataset` and `evicted_keys` describe the selected "
     "keyspace. If that has no limit, a node in memory reports its own size and limit. "
     "The section `kvnode` is added. In `commandstats`, "
-    "rejected calls count as failed calls, and times include the wait for replicas.",
+    "times include the wait for replicas.",
 )
 def info(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Describe the node."""
@@ -265,6 +266,7 @@ def _stats(session: Session) -> Mapping[str, object]:
         "total_connections_received": totals.connections,
         "total_commands_processed": totals.commands,
         "rejected_connections": totals.rejected_connections,
+        "total_error_replies": session.host.stats.errors,
         "evicted_keys": _usage(session).evictions,
         "keyspace_hits": session.host.stats.hits,
         "keyspace_misses": session.host.stats.misses,
@@ -280,12 +282,24 @@ def _cpu(_: Session) -> Mapping[str, object]:
 
 
 def _command_stats(session: Session) -> Mapping[str, object]:
-    return {
-        f"cmdstat_{name}": f"calls={calls},usec={counts.total_us},"
-        f"usec_per_call={counts.total_us / calls:.2f},failed_calls={calls - counts.outcomes[0]}"
-        for name, counts in session.host.stats
-        if (calls := counts.calls)
-    }
+    """Return Redis's fields in Redis's order, because redis_exporter reads them by position."""
+    lines = {}
+    for name, counts in session.host.stats:
+        if name != UNKNOWN and (counts.calls or counts.malformed):
+            rejected = counts.rejected + counts.outcomes[ErrorCode.STORAGE_FULL]
+            calls = counts.calls - rejected
+            lines[f"cmdstat_{name}"] = (
+                f"calls={calls},usec={counts.total_us},"
+                f"usec_per_call={counts.total_us / max(1, calls):.2f},"
+                f"rejected_calls={rejected + counts.malformed},"
+                f"failed_calls={calls - counts.outcomes[0]}"
+            )
+    return lines
+
+
+def _error_stats(session: Session) -> Mapping[str, object]:
+    counts = sorted(session.host.stats.errors_by_code.items())
+    return {f"errorstat_{code}": f"count={count}" for code, count in counts}
 
 
 def _kvnode(session: Session) -> Mapping[str, object]:
@@ -308,6 +322,7 @@ _SECTIONS: dict[str, Callable[[Session], Mapping[str, object]]] = {
     "CPU": _cpu,
     "Modules": lambda _: {},
     "Commandstats": _command_stats,
+    "Errorstats": _error_stats,
     "Cluster": lambda _: {"cluster_enabled": 0},
     "Keyspace": keyspace_section,
     "Kvnode": _kvnode,

@@ -8,11 +8,10 @@ from __future__ import annotations
 import re
 from typing import Any, Final, NamedTuple
 
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.table import ONE_KEY, READS, WRITES, Availability, Keys, Order, command
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, sleep
 from kvnode.redis.protocol.arguments import INT64_MAX, integer, syntax_error
-from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply
+from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply, WrongArity
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.blocking import block
 from kvnode.redis.typed.homes import call_home
@@ -67,7 +66,7 @@ def xadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add an entry to a stream, and return its id."""
     options = _parse(arguments, is_add=True)
     if not options.fields or len(options.fields) % 2:
-        raise wrong_arity("XADD")
+        raise WrongArity("XADD")
     if options.new_id == (0, 0):
         raise CommandError("The ID specified in XADD must be greater than 0-0")
     value, trim = encode_fields(options.fields), options.trim or Trim()

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.redis.execution.admission import admit_value, claim, release
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.table import (
     ALL_KEYS,
     KEYS_AND_VALUES,
@@ -23,10 +22,10 @@ from kvnode.redis.execution.table import (
 )
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, execute, read_all, write_all
 from kvnode.redis.protocol.arguments import integer, syntax_error
-from kvnode.redis.protocol.replies import OK, CommandError, Reply, WrongType
+from kvnode.redis.protocol.replies import OK, CommandError, Reply, WrongArity, WrongType
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed import sketches
-from kvnode.redis.values.access import checked, distinct
+from kvnode.redis.values.access import checked, distinct, for_writer
 from kvnode.redis.values.headers import find_keys, header_read
 from kvnode.redis.values.leases import Name
 from kvnode.redis.values.rewrites import Target, holds, rewrite, write_if
@@ -168,9 +167,9 @@ def getex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 # ---- setting ---------------------------------------------------------------------------------
 
 
-def _is_conditional(arguments: list[bytes]) -> bool:
-    """Return whether SET has an option other than a new TTL."""
-    return any(word.upper() not in UNITS for word in arguments[3::2])
+def _returns_old(arguments: list[bytes]) -> bool:
+    """Return whether SET has the option GET."""
+    return any(word.upper() == b"GET" for word in arguments[3:])
 
 
 def _order_of_set(arguments: list[bytes]) -> Order:
@@ -179,10 +178,10 @@ def _order_of_set(arguments: list[bytes]) -> Order:
 
 
 @command(
-    "SET", -3, keys=ONE_KEY, roles=WRITES, reads_if=_is_conditional, order=_order_of_set,
+    "SET", -3, keys=ONE_KEY, roles=WRITES, reads_if=_returns_old, order=_order_of_set,
     availability=Availability.WRITE,
     differences="With NX, XX, GET or KEEPTTL it is a conditional write, which needs a majority of "
-    "the key's replicas, and the right to read as well; on a counter it then works as GETSET does. "
+    "the key's replicas; on a counter it then works as GETSET does. "
     "Without a TTL option, the key gets its keyspace's default TTL, if there is one. A key must "
     "have 1 to 4,096 bytes. A value above `value_bytes` is stored in parts, as by `kvnode load`.",
 )  # fmt: skip
@@ -225,7 +224,7 @@ def mset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "SETNX", 3, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    "SETNX", 3, keys=ONE_KEY, roles=WRITES, availability=Availability.MAJORITY,
     differences=f"{_DEFAULT_TTL} On a deleted or expired counter it takes a lease, so it can wait "
     "for 10 seconds if a node has just died.",
 )  # fmt: skip
@@ -236,7 +235,7 @@ def setnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "MSETNX", -3, keys=KEYS_AND_VALUES, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    "MSETNX", -3, keys=KEYS_AND_VALUES, roles=WRITES, availability=Availability.MAJORITY,
     differences="More than one key is refused, because kvnode has no transactions across keys.",
 )  # fmt: skip
 def msetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
@@ -253,7 +252,7 @@ def msetnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def _pairs(arguments: list[bytes]) -> dict[bytes, bytes]:
     """Return the checked keys of MSET, each with the last value that is given for it."""
     if len(arguments) % 2 == 0:
-        raise wrong_arity(arguments[0].decode())
+        raise WrongArity(arguments[0].decode())
     return dict(zip(map(checked, arguments[1::2]), arguments[2::2], strict=True))
 
 
@@ -307,7 +306,8 @@ def _set_conditionally(
         update = yield from store(session, key, value, expires_ms, keeps_ttl=keeps_ttl)
     if options.returns_old:
         return (yield from _exchange(session, key, options.condition, update))
-    return OK if (yield from write_if(session, key, options.condition, update)) else None
+    write = write_if(session, key, options.condition, update)
+    return OK if (yield from for_writer(session, [key], write)) else None
 
 
 def _parse_options(arguments: list[bytes], *, is_set: bool) -> _Options:

@@ -44,10 +44,10 @@ from kvnode.redis.execution.table import (
 )
 from kvnode.redis.monitoring.slow_log import SLOW_US
 from kvnode.redis.monitoring.spans import with_span
-from kvnode.redis.monitoring.stats import LOOKUPS, UNKNOWN, outcome_of
+from kvnode.redis.monitoring.stats import LOOKUPS, UNKNOWN
 from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.parser import ARGUMENT_COST
-from kvnode.redis.protocol.replies import CommandError, Reply, Status, WrongType, shown
+from kvnode.redis.protocol.replies import CommandError, Reply, Status, WrongArity, WrongType, shown
 from kvnode.redis.protocol.reply_memory import Postponed, ReplyMemory, size_of_reply
 from kvnode.redis.state.session import Joiner, Session, Transaction
 from kvnode.redis.state.watch import Watch
@@ -277,7 +277,7 @@ def _refused(session: Session, call: Call, error: CommandError, began_ns: int) -
     """Return a call that only replies with an error, if it needed the latches that were busy."""
     if call.command is None or not call.keys:
         return call
-    session.host.stats.note(call.command.name, began_ns, outcome_of(error))
+    session.host.stats.note_error(call.command.name, began_ns, error)
     if call.command.name == "WATCH":  # A client that pipelines has already sent its EXEC.
         session.watch = Watch()
         session.watch.has_changed = True
@@ -287,8 +287,10 @@ def _refused(session: Session, call: Call, error: CommandError, began_ns: int) -
 def _note_joined(session: Session, call: Call, began_ns: int, reply: Reply) -> None:
     """Count a command that has run as a part of another one."""
     assert call.command is not None
-    outcome = outcome_of(reply) if isinstance(reply, CommandError) else 0
-    session.host.stats.note(call.command.name, began_ns, outcome)
+    if isinstance(reply, CommandError):
+        session.host.stats.note_error(call.command.name, began_ns, reply)
+    else:
+        session.host.stats.note(call.command.name, began_ns)
 
 
 def _is_like(call: Call, other: Call) -> bool:
@@ -339,7 +341,7 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
         if session.is_subscribed and session.protocol == 2:
             _require_allowed_while_subscribed(command)
     except CommandError as error:
-        session.host.stats.note(name, monotonic_ns(), outcome_of(error))
+        session.host.stats.note_rejection(name, error)
         note_denial(session, session.last_command, error)
         if transaction is not None:
             transaction.has_error = True
@@ -408,7 +410,7 @@ def _run_call(
     except Postponed:
         return None
     except CommandError as error:
-        took_us = stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
+        took_us = stats.note_error(command.name, began_ns + session.blocked_ns, error)
         if took_us >= SLOW_US:
             _note_slow(session, command, call, took_us)
         note_denial(session, command.name, error)
@@ -417,9 +419,10 @@ def _run_call(
         return error.with_traceback(None)
     except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
         session.host.on_bug(command.name, bug)
-        stats.note(command.name, began_ns + session.blocked_ns, ErrorCode.INTERNAL)
         text = "internal error in the node; see its log"
-        return CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
+        failure = CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
+        stats.note_error(command.name, began_ns + session.blocked_ns, failure)
+        return failure
     if (took_us := stats.note(command.name, began_ns + session.blocked_ns)) >= SLOW_US:
         _note_slow(session, command, call, took_us)
     if command.name in LOOKUPS:
@@ -490,17 +493,12 @@ def find_command(arguments: list[bytes]) -> Command:
             raise CommandError(f"unknown subcommand '{shown(arguments[1])}': {why}")
     if command is None:
         if name in SUBCOMMANDS:
-            raise wrong_arity(name.decode())
+            raise WrongArity(name.decode())
         why = reason_for(name) or "kvnode has no such command"
         raise CommandError(f"unknown command '{shown(arguments[0])}': {why}")
     if len(arguments) != command.arity and not len(arguments) >= -command.arity > 0:
-        raise wrong_arity(command.name)
+        raise WrongArity(command.name)
     return command
-
-
-def wrong_arity(name: str) -> CommandError:
-    """Return Redis's error for a wrong number of arguments."""
-    return CommandError(f"wrong number of arguments for '{name.lower().replace(' ', '|')}' command")
 
 
 def _require_allowed_while_subscribed(command: Command) -> None:

@@ -143,6 +143,8 @@ class Command:
     arity: int
     """The number of arguments, including the name. A negative number is a minimum."""
     keys: Keys
+    channels: Keys
+    """The positions of shard channels, by which cluster clients route as they do by keys."""
     key_roles: KeyRoles
     roles: Roles
     """The roles that the caller always needs for at least one key."""
@@ -166,6 +168,11 @@ class Command:
         """The name of the module or package that defines the command, such as "strings"."""
         return self.handler.__module__.rpartition(".commands.")[2].partition(".")[0]
 
+    @property
+    def routing(self) -> Keys:
+        """The positions of the arguments from which a cluster client computes the slot."""
+        return self.channels if self.channels.first else self.keys
+
     def roles_with(self, arguments: list[bytes]) -> KeyRoles:
         """Return the roles that the caller needs with the options among these arguments."""
         if self.reads_if is not None and self.reads_if(arguments):
@@ -184,6 +191,7 @@ def command(
     arity: int,
     *,
     keys: Keys = NO_KEYS,
+    channels: Keys = NO_KEYS,
     roles: Roles | KeyRoles = (),
     reads_if: Callable[[list[bytes]], bool] | None = None,
     database: Callable[[list[bytes]], bytes | None] | None = None,
@@ -205,6 +213,7 @@ def command(
         table[second or first] = Command(
             name=name, handler=handler, arity=arity, keys=keys, roles=any_roles, order=order,
             key_roles=key_roles, reads_if=reads_if, database=database, check=check,
+            channels=channels,
             members=members, allowed=allowed, availability=availability, differences=differences,
         )  # fmt: skip
         return handler

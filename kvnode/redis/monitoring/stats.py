@@ -15,7 +15,7 @@ from time import monotonic_ns
 from typing import Any, Final
 
 from kvnode.core.messages import ErrorCode
-from kvnode.redis.protocol.replies import CommandError
+from kvnode.redis.protocol.replies import CommandError, WrongArity
 from kvnode.runtime.clients.latencies import BOUNDS_US, OUTCOMES, Outcomes
 
 UNKNOWN: Final = "unknown"
@@ -24,6 +24,10 @@ LOOKUPS: Final = frozenset(
     {"EXISTS", "GET", "GETDEL", "GETEX", "HGET", "HGETALL", "MGET", "SMEMBERS"}
 )
 """The commands that count as hits or misses, by whether they find something."""
+
+ERROR_CODES_MAX = 128
+"""The most error codes that are counted separately. A script can return any code."""
+_CODE_LENGTH_MAX = 64
 
 _OUTCOMES_BY_CODE: Final = {
     "NOREPLICAS": ErrorCode.UNAVAILABLE,
@@ -44,13 +48,17 @@ def outcome_of(error: CommandError) -> ErrorCode:
 class CommandCounts:
     """The calls of one command."""
 
-    __slots__ = ("histograms", "outcomes", "total_us")
+    __slots__ = ("histograms", "malformed", "outcomes", "rejected", "total_us")
 
     def __init__(self, histograms: Outcomes | None) -> None:
         self.histograms = histograms
         """The node's latency histograms in which the command counts too, if any."""
         self.outcomes = [0] * len(OUTCOMES)
         """The number of calls, by `ErrorCode`. Index 0 counts the successful ones."""
+        self.rejected = 0
+        """The number of calls among `outcomes` that were rejected before they could run."""
+        self.malformed = 0
+        """The number of calls with a wrong number of arguments. Their outcomes are UNKNOWN's."""
         self.total_us = 0
 
     @property
@@ -69,7 +77,8 @@ class CommandStats:
     def __init__(self, histograms: Mapping[str, Outcomes | None]) -> None:
         self._counts = {name: CommandCounts(each) for name, each in histograms.items()}
         self._unknown = self._counts[UNKNOWN] = CommandCounts(None)
-        self.hits = self.misses = 0
+        self.hits = self.misses = self.errors = 0
+        self.errors_by_code: dict[str, int] = {}
 
     def note(self, name: str, began_ns: int, outcome: int = 0) -> int:
         """Count a command that began at the monotonic `began_ns`. Return its time in µs."""
@@ -82,6 +91,22 @@ class CommandStats:
             histogram.counts[bisect_left(BOUNDS_US, took_us)] += 1
             histogram.total_us += took_us
         return took_us
+
+    def note_error(self, name: str, began_ns: int, error: CommandError) -> int:
+        """Count a command that has failed, as `note` does, and count its error."""
+        code, by_code = error.code, self.errors_by_code
+        self.errors += 1
+        is_plain = len(code) <= _CODE_LENGTH_MAX and code.replace("_", "").isalnum()
+        if is_plain and (code in by_code or len(by_code) < ERROR_CODES_MAX):
+            by_code[code] = by_code.get(code, 0) + 1
+        return self.note(name, began_ns, outcome_of(error))
+
+    def note_rejection(self, name: str, error: CommandError) -> None:
+        """Count a command that was rejected before it could run."""
+        self.note_error(name, monotonic_ns(), error)
+        self._counts.get(name, self._unknown).rejected += 1
+        if isinstance(error, WrongArity):
+            self._counts.get(error.name.upper(), self._unknown).malformed += 1
 
     def note_lookup(self, name: str, key_count: int, reply: Any) -> None:
         """Count the hits and misses in the reply of one of the `LOOKUPS`."""

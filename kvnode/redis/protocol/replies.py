@@ -85,6 +85,15 @@ class CommandError(Exception):
         return error
 
 
+class WrongArity(CommandError):
+    """The command with this name has a wrong number of arguments."""
+
+    def __init__(self, name: str) -> None:
+        shown_name = name.lower().replace(" ", "|")
+        super().__init__(f"wrong number of arguments for '{shown_name}' command")
+        self.name = name
+
+
 class WrongType(CommandError):
     """The key has another type. A command must raise this before it has had any effect.
 

@@ -113,7 +113,7 @@ async def test_command_describes_every_row_of_the_table(site) -> None:
     assert sorted(rows) == sorted(await redis("COMMAND LIST"))
     for each in all_commands():
         row = rows[each.name.lower().replace(" ", "|").encode()]
-        assert (row[1], *row[3:6]) == (each.arity, *each.keys[:3])
+        assert (row[1], *row[3:6]) == (each.arity, *each.routing[:3])
     flags = [list(rows[name][2]) for name in (b"get", b"set", b"publish")]
     assert flags == [[b"readonly"], [b"write"], [b"pubsub"]]
     assert await redis("COMMAND INFO get nothing") == [rows[b"get"], None]
@@ -142,4 +142,5 @@ async def test_command_says_how_to_find_keys_without_fixed_positions(site) -> No
     for name, each in COMMANDS.items():
         (row,) = await redis("COMMAND", "INFO", name)
         assert (b"movablekeys" in row[2]) is bool(each.keys.find), name
-        assert len(row[8]) == bool(each.keys.first) + bool(each.keys.find), name
+        has_two = each.keys.find or each.key_roles.first != each.key_roles.others
+        assert len(row[8]) == bool(each.routing.first) + bool(has_two), name

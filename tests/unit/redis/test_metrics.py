@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -58,6 +60,20 @@ async def test_commands_are_counted_once_by_name_and_outcome(site):
     stats = await site.connect()("INFO commandstats")
     assert b"\r\ncmdstat_get:calls=2,usec=" in stats
     assert b"cmdstat_echo" not in stats
+
+
+async def test_info_distinguishes_rejected_from_failed_calls_and_counts_errors_by_code(site):
+    await site.connect().pipeline("SET k v", "GET", "INCR k", "LLEN k", "made-up")
+    await site.connect().pipeline("SUBSCRIBE a", "GET k")
+    text = (await site.connect()("INFO commandstats errorstats stats")).decode()
+    info = dict(
+        line.split(":") for line in re.sub(r"usec\w*=[\d.]+,", "", text).split() if ":" in line
+    )
+    assert info["cmdstat_get"] == "calls=0,rejected_calls=2,failed_calls=0"
+    assert info["cmdstat_incr"] == "calls=1,rejected_calls=0,failed_calls=1"
+    assert (info["errorstat_ERR"], info["errorstat_WRONGTYPE"]) == ("count=4", "count=1")
+    assert info["total_error_replies"] == "5"
+    assert "cmdstat_unknown" not in info
 
 
 async def test_failed_and_rejected_commands_count_among_the_nodes_errors(site):

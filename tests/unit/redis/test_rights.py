@@ -23,16 +23,22 @@ CREATIONS = {
     "hash": "HSET {} f v", "set": "SADD {} m", "zset": "ZADD {} 1 m", "list": "RPUSH {} m",
     "stream": "XADD {} 1-1 f v", "sketch": "PFADD {} m",
 }  # fmt: skip
-FOR_ANY_TYPE = ("COPY r:s w:d", "COPY r:s w:d REPLACE", "RENAME rw:s w:d", "RENAMENX rw:s w:d")
+FOR_ANY_TYPE = (
+    "COPY r:s w:d", "COPY r:s w:d REPLACE", "RENAME rw:s w:d", "RENAMENX rw:s w:d",
+    "SET w:d v NX", "SET w:d v XX KEEPTTL", "EXPIRE w:d 900 NX", "EXPIRE w:d 900 GT",
+)  # fmt: skip
 BY_TYPE = {
     "string": (
-        "SET w:d v EX 900 EX 900", "SET rw:d v GET", "SET rw:d v NX", "SET rw:d v KEEPTTL",
-        "EXPIRE w:d 900", "EXPIRE rw:d 900 NX", "PUBLISH w:d m", "SPUBLISH w:d m",
+        "SET w:d v EX 900 EX 900", "SET rw:d v GET", "SETNX w:d v", "MSETNX w:d v",
+        "EXPIRE w:d 900", "PUBLISH w:d m", "SPUBLISH w:d m",
     ),
+    "hash": ("HSETNX w:d f v", "HSETNX w:d g v"),
     "set": ("SUNIONSTORE w:d r:s", "SINTERSTORE w:d r:s", "SDIFFSTORE w:d r:s", "SMOVE rw:s w:d m"),
     "zset": (
         "ZUNIONSTORE w:d 1 r:s", "ZINTERSTORE w:d 1 r:s", "ZDIFFSTORE w:d 1 r:s",
-        "ZRANGESTORE w:d r:s 0 -1", "ZADD w:d CH 2 m", "ZADD rw:d GT 2 m", "ZADD rw:d INCR 2 m",
+        "ZRANGESTORE w:d r:s 0 -1", "ZADD w:d CH 2 m", "ZADD w:d GT 2 m", "ZADD rw:d INCR 2 m",
+        "ZADD w:d NX 2 n", "ZREMRANGEBYRANK w:d 0 0", "ZREMRANGEBYSCORE w:d 0 1",
+        "ZREMRANGEBYLEX w:d - +",
     ),
     "list": (
         "LMOVE rw:s w:d LEFT LEFT", "BLMOVE rw:s w:d LEFT LEFT 1", "RPOPLPUSH rw:s w:d",

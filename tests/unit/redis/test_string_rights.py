@@ -20,9 +20,9 @@ def test_commands_that_depend_on_the_value_need_the_read_right_too():
     async def test(redis, root):
         await root("SET a:1 1")
         commands = [
-            "SET a:1 2 GET", "SET a:1 2 XX", "SET a:1 2 KEEPTTL", "SETNX a:1 2", "GETSET a:1 2",
+            "SET a:1 2 GET", "SET a:1 2 XX get", "SET a:1 2 EX 9 GET", "GETSET a:1 2",
             "GETDEL a:1", "GETEX a:1 EX 9", "APPEND a:1 2", "SETRANGE a:1 0 2", "INCR a:1",
-            "INCRBYFLOAT a:1 1", "EXPIRE a:1 9 NX", "RENAME a:1 a:2", "COPY a:1 a:2",
+            "INCRBYFLOAT a:1 1", "RENAME a:1 a:2", "COPY a:1 a:2",
         ]  # fmt: skip
         assert {reply.code for reply in await redis.pipeline(*commands)} == {"NOPERM"}
         assert await root.pipeline("MGET a:1 a:2", "TTL a:1") == [[b"1", None], -1]

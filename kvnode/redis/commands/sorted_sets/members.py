@@ -36,6 +36,7 @@ from kvnode.redis.typed.summaries import SIZE_COST
 from kvnode.redis.typed.zsets import writes
 from kvnode.redis.typed.zsets.layout import Scored, member_name, score_in, scored
 from kvnode.redis.typed.zsets.reads import IndexReader
+from kvnode.redis.values.access import for_writer
 from kvproto.typed_keys import KeyType
 
 _PARSED_AT_ONCE: Final = 8_192
@@ -59,11 +60,11 @@ def _order_of_zadd(arguments: list[bytes]) -> Order:
 
 @command(
     "ZADD", -4, keys=ONE_KEY, roles=WRITES, order=_order_of_zadd, members=slice(3, None, 2),
-    reads_if=lambda arguments: not _CONDITIONS.isdisjoint(_options_of(arguments)),
+    reads_if=lambda arguments: b"INCR" in _options_of(arguments),
     availability=Availability.MERGE,
     differences="With NX, XX, GT, LT or INCR, each member takes one conditional write, which "
-    "needs a majority of the key's replicas and both rights. A score of -0 is stored as 0, and "
-    "hexadecimal scores are refused.",
+    "needs a majority of the key's replicas, and INCR needs both rights. A score of -0 is stored "
+    "as 0, and hexadecimal scores are refused.",
 )  # fmt: skip
 def zadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add members to a sorted set or change their scores, and return how many of them are new."""
@@ -82,7 +83,8 @@ def zadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     writes.require_storable(session, arguments[1], rest[1::2])
     if _CONDITIONS.isdisjoint(options):
         return (yield from _add(session, arguments[1], pairs, counts_changes=bool(options)))
-    return (yield from _add_if(session, arguments[1], pairs, frozenset(options)))
+    add = _add_if(session, arguments[1], pairs, frozenset(options))
+    return (yield from for_writer(session, arguments[1:2], add))
 
 
 @command(

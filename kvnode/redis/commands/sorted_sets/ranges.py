@@ -14,20 +14,19 @@ from kvnode.redis.commands.sorted_sets.range_arguments import (
     by_score,
 )
 from kvnode.redis.execution.admission import admit_result
-from kvnode.redis.execution.dispatch import wrong_arity
 from kvnode.redis.execution.table import (
     ONE_KEY,
     READS,
-    READS_AND_WRITES,
     STORES,
     TWO_KEYS,
+    WRITES,
     Availability,
     Order,
     command,
 )
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer, syntax_error
-from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply
+from kvnode.redis.protocol.replies import NULL_ARRAY, CommandError, Reply, WrongArity
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.member_writes import (
     STORE_DIFFERENCES,
@@ -39,6 +38,7 @@ from kvnode.redis.typed.zsets import writes
 from kvnode.redis.typed.zsets.bounds import BOUNDS_MS
 from kvnode.redis.typed.zsets.layout import Interval, Scored, member_name, scored
 from kvnode.redis.typed.zsets.reads import CHECKED_ENTRIES, IndexReader
+from kvnode.redis.values.access import for_writer
 from kvproto.typed_keys import KeyType
 
 _BY_MEMBER: Final = (
@@ -49,13 +49,12 @@ _COUNTS: Final = (
     f"{SIZE_COST} Without one, a result above {CHECKED_ENTRIES} can count a member twice during, "
     "or after, a failed or concurrent change of its score."
 )
-_REMOVES: Final = "It needs both rights."
 
 _reading = partial(
     command, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ
 )
 _removing = partial(
-    command, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.WRITE,
+    command, keys=ONE_KEY, roles=WRITES, order=Order.WRITE,
     availability=Availability.MERGE,
 )  # fmt: skip
 
@@ -144,19 +143,19 @@ def zrevrank(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _rank(session, arguments, is_reverse=True)
 
 
-@_removing("ZREMRANGEBYRANK", 4, differences=f"{_REMOVES} {SKIP_COST}")
+@_removing("ZREMRANGEBYRANK", 4, differences=SKIP_COST)
 def zremrangebyrank(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove the members between two ranks, and return their number."""
     return _remove(session, arguments, by_rank)
 
 
-@_removing("ZREMRANGEBYSCORE", 4, differences=_REMOVES)
+@_removing("ZREMRANGEBYSCORE", 4)
 def zremrangebyscore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove the members between two scores, and return their number."""
     return _remove(session, arguments, by_score)
 
 
-@_removing("ZREMRANGEBYLEX", 4, differences=f"{_REMOVES} {_BY_MEMBER}")
+@_removing("ZREMRANGEBYLEX", 4, differences=_BY_MEMBER)
 def zremrangebylex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove the members between two strings, and return their number."""
     return _remove(session, arguments, by_member)
@@ -234,7 +233,7 @@ def _count(session: Session, arguments: list[bytes], parser: Parser) -> Steps[Re
 
 def _rank(session: Session, arguments: list[bytes], *, is_reverse: bool) -> Steps[Reply]:
     if len(arguments) > 4:
-        raise wrong_arity(arguments[0].decode())
+        raise WrongArity(arguments[0].decode())
     if (with_score := len(arguments) == 4) and arguments[3].upper() != b"WITHSCORE":
         raise syntax_error()
     reader = IndexReader(session, arguments[1])
@@ -249,5 +248,9 @@ def _rank(session: Session, arguments: list[bytes], *, is_reverse: bool) -> Step
 def _remove(session: Session, arguments: list[bytes], parser: Parser) -> Steps[Reply]:
     find = parser(arguments[2], arguments[3], False)
     reader = IndexReader(session, arguments[1], writes=True)
-    yield from reader.open()
-    return (yield from writes.remove_selected(reader, (yield from find(reader))))
+
+    def remove() -> Steps[Reply]:
+        yield from reader.open()
+        return (yield from writes.remove_selected(reader, (yield from find(reader))))
+
+    return for_writer(session, arguments[1:2], remove())
