@@ -18,9 +18,11 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
 from typing import NamedTuple, NewType
 
+from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
 from kvproto.token import token_bytes
 from kvproto.typed_keys import MEMBER_MARK
 
@@ -38,6 +40,10 @@ _HIDDEN = b"\x00\xffkvnode.part\x00\xff"
 """The prefix, in escaped form, of the internal keys that hold the chunks (parts) of large values.
 See kvproto.parts.
 """
+CACHE_LOCK_MARK = CACHE_LOCK_SUFFIX + _END
+CACHE_LOCK_AT = slice(-CACHE_LOCK_DIGITS - len(CACHE_LOCK_MARK), -CACHE_LOCK_DIGITS)
+"""Where the storage key of a lock of `get_or_set` has that mark. This rules most keys out fast."""
+_CACHE_LOCK_ENTRY = re.compile(rb"[0-9a-f]{%d}" % CACHE_LOCK_DIGITS)
 
 
 class KeyName(NamedTuple):
@@ -156,6 +162,12 @@ def is_entry(key: bytes) -> bool:
 def is_member(key: bytes) -> bool:
     """Return whether this is the key of an entry that holds a member of a typed key."""
     return key.find(MEMBER_MARK) > 0 and key.startswith(MEMBER_MARK, sort_part_at(key))
+
+
+def is_cache_lock(key: bytes) -> bool:
+    """Return whether this is the key of a lock that `get_or_set` holds while it computes."""
+    at = sort_part_at(key)
+    return key.endswith(CACHE_LOCK_MARK, 0, at) and bool(_CACHE_LOCK_ENTRY.fullmatch(key, at))
 
 
 def members_of(key: bytes) -> tuple[bytes, bytes]:

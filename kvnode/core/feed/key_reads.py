@@ -19,7 +19,7 @@ from kvnode.core.constants import PAGE_BYTES
 from kvnode.core.feed.cursor import Cursor
 from kvnode.core.feed.local_requests import FEED_SESSION, LocalRequests
 from kvnode.core.feed_calls import ChangeKind, KeyChange
-from kvnode.core.keys import StorageKey, is_entry, is_member
+from kvnode.core.keys import StorageKey, is_cache_lock, is_entry, is_member
 from kvnode.core.messages import (
     ClientGet,
     ClientWrite,
@@ -111,7 +111,7 @@ class KeyReads:
         # Votes can change the winner of a conflict without changing the fingerprint.
         is_final = record and result.confidence == Confidence.AGREED
         fingerprint = state_fingerprint(key, record, self._time_ms) if is_final else 0
-        if is_member(key):
+        if is_member(key) or is_cache_lock(key):  # Older nodes have journaled such locks.
             self._complete(key, KeyState(None, len(record), fingerprint))
             return
         state = KeyState(_change(key, result, self._time_ms), len(key) + len(record), fingerprint)

@@ -18,7 +18,14 @@ from dataclasses import dataclass, field
 
 from kvnode.core.batch import Change, Family, WriteBatch
 from kvnode.core.journal_messages import JournalSource
-from kvnode.core.keys import StorageKey, is_part, sort_part_at
+from kvnode.core.keys import (
+    CACHE_LOCK_AT,
+    CACHE_LOCK_MARK,
+    StorageKey,
+    is_cache_lock,
+    is_part,
+    sort_part_at,
+)
 from kvnode.core.log_shares import UNLIMITED
 from kvnode.core.replica.journal_format import (
     KEYSPACE_STATE,
@@ -50,7 +57,7 @@ from kvproto.typed_keys import MEMBER_MARK
 BLOCK_ENTRIES = 128
 """The most entries in one stored block. A turn that changes more keys writes several blocks."""
 _RESERVED = b"kvnode."
-"""Every internal key contains these bytes."""
+"""Every internal key contains these bytes, except for the locks of `get_or_set`."""
 _SORTED_SET_INDEX = (MEMBER_MARK + b"i", MEMBER_MARK + b"j")
 _FIRST_KEY = b"\x00"
 _META = Family.META  # Looked up once, because access to enum members is slow.
@@ -102,8 +109,10 @@ def proposed_expiry(key: StorageKey, data: bytes) -> int:
 
 
 def _is_internal(key: StorageKey) -> bool:
-    """Return whether a key holds a part of a large value, a lease, or a sorted set's index."""
-    return is_part(key) or key.startswith(_SORTED_SET_INDEX, sort_part_at(key))
+    """Return whether a key holds a part, a lease, a cache's lock or a sorted set's index."""
+    return (
+        is_part(key) or is_cache_lock(key) or key.startswith(_SORTED_SET_INDEX, sort_part_at(key))
+    )
 
 
 @dataclass(slots=True)
@@ -218,7 +227,7 @@ class Journal:
 
     def keyspace_for(self, key: StorageKey) -> KeyspaceJournal | None:
         """Return the journal of a key's keyspace, or None if the key is not journaled."""
-        if key.find(_RESERVED) > 0 and _is_internal(key):
+        if (key.find(_RESERVED) > 0 or key[CACHE_LOCK_AT] == CACHE_LOCK_MARK) and _is_internal(key):
             return None
         return self.keyspaces.get(key[8 : key.index(0, 8)])
 
@@ -265,7 +274,9 @@ class Journal:
         """Add an entry with the fingerprint `state`, if changes to the key are journaled."""
         # This repeats `keyspace_for` to save a call, because it runs for every write.
         name = key[8 : key.index(0, 8)]
-        if name not in self.keyspaces or (key.find(_RESERVED) > 0 and _is_internal(key)):
+        if name not in self.keyspaces:
+            return
+        if (key.find(_RESERVED) > 0 or key[CACHE_LOCK_AT] == CACHE_LOCK_MARK) and _is_internal(key):
             return
         if name in self.pending:
             self.pending[name][key] = state

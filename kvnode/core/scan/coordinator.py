@@ -26,7 +26,14 @@ from operator import attrgetter
 from typing import Any
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS, PAGE_READS, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
-from kvnode.core.keys import StorageKey, is_entry, is_member
+from kvnode.core.keys import (
+    CACHE_LOCK_AT,
+    CACHE_LOCK_MARK,
+    StorageKey,
+    is_cache_lock,
+    is_entry,
+    is_member,
+)
 from kvnode.core.messages import (
     ClientGet,
     ErrorCode,
@@ -70,6 +77,14 @@ _ENDS_AT = attrgetter("ends_at")
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _DROPPED = "the keyspace was dropped or flushed during the scan"
 _OLD = "runs an older version that does not support scans"
+
+
+def _hide_cache_locks(request: ClientList, found: dict[StorageKey, Any]) -> None:
+    """Remove the locks of `get_or_set` from what a scan of a whole keyspace has found."""
+    if not (request.span.is_plain or request.span.end):
+        marked = [key for key in found if key[CACHE_LOCK_AT] == CACHE_LOCK_MARK]
+        for key in filter(is_cache_lock, marked):
+            del found[key]
 
 
 class ScanCoordinator:
@@ -354,6 +369,7 @@ class ScanCoordinator:
         if request.span.hides_members and any(each is not responses[0] for each in responses):
             # A replica of 0.2.0 does not hide such keys, and then differs from the others.
             every = {key: is_agreed for key, is_agreed in every.items() if not is_member(key)}
+        _hide_cache_locks(request, every)
         if request.what is ScanDetail.ITEMS:
             part.rows = self._items(request, every, responses)
         elif request.lists_candidates:
@@ -384,6 +400,7 @@ class ScanCoordinator:
             )
             return
         part.place = merged.place
+        _hide_cache_locks(page.request, merged.records)
         part.rows = {key: ListedKey(key, record) for key, record in merged.records.items()}
 
     def _items(

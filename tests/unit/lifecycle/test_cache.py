@@ -9,6 +9,7 @@ import pytest
 import redis.asyncio
 
 import kvclient
+from kvclient._calls.raw_keyspace import RawKeyspace
 from kvclient.bounds import KEY_BYTES
 from kvnode.cli.backup.settings import limit_lifted
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
@@ -48,6 +49,34 @@ async def test_a_cancelled_caller_frees_its_lock(tmp_path):
         with pytest.raises(asyncio.CancelledError):
             await call
         assert [name async for name in db.collections()] == []
+
+
+async def test_the_lock_of_a_miss_stays_out_of_sight(tmp_path):
+    async with (
+        Cluster(tmp_path, 1, "feed = 600\n").node() as node,
+        kvclient.AsyncClient(node.address, timeout=60) as db,
+    ):
+        lookalike = db.collection("mine:get_or_set")
+        await lookalike.put("entry", b"1")
+        cursor = (await db.changes()).cursor
+
+        async def changed(cursor=None):
+            keys, page = set(), None
+            while page is None or not page.caught_up:
+                page = await db.changes(cursor, snapshot=cursor is None)
+                keys, cursor = keys | {each.key for each in page.changes}, page.cursor
+            return keys
+
+        async def compute():
+            assert [name async for name in db.collections()] == [b"mine:get_or_set"]
+            assert len([row async for row in db.collection_rows()]) == 1
+            saved = RawKeyspace(db._connection, "default").saved()
+            assert [record.key async for record in saved] == [b"entry"]
+            assert await changed() == {b"entry"}
+            return b"2"
+
+        await db.get_or_set("k", compute)
+        assert await changed(cursor) - {b"entry"} == {b"k"}
 
 
 async def test_a_full_keyspace_still_returns_computed_values(tmp_path):
