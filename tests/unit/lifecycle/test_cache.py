@@ -170,3 +170,13 @@ async def test_a_full_node_in_memory_accepts_writes_before_flushed_data_is_remov
         for number in range(25):
             await resp.set(f"k{number}", bytes(100_000))
         assert await resp.dbsize() == 25
+
+
+async def test_overwrites_with_a_feed_never_fill_a_small_node_in_memory(tmp_path):
+    cluster = Cluster(tmp_path, 1, f"feed = 3600\n[limits]\nmemory_store_bytes = {1 << 20}\n")
+    async with cluster.node() as node, kvclient.AsyncClient(node.address, timeout=60) as db:
+        journal, sizes = node.server.node.replica.journal, []
+        for _ in range(100):  # The entries total twice the memory.
+            await db.put_many({f"{number:01000}": b"v" for number in range(20)})
+            sizes.append(journal.size)
+        assert 1 << 16 < max(sizes) < 1 << 18
