@@ -1,7 +1,6 @@
 """Creates a node's background services, and connects them to each other.
 
-To add a service, subclass `kvnode.core.jobs.service.Service` and create it in `Background`. The
-services run in the order of their creation.
+To add a service, subclass `kvnode.core.jobs.service.Service` and create it in `Background`.
 """
 
 from __future__ import annotations
@@ -23,8 +22,10 @@ from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.integrity.rollback import RollbackCheck
+from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobFailures, JobName
-from kvnode.core.jobs.service import Registry, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.journal.backfill import TimerBackfill
 from kvnode.core.journal.expiry import ExpiryScan
@@ -75,6 +76,7 @@ class Background:
 
     def __init__(
         self,
+        runner: Runner,
         replica: Replica,
         fallback: Fallback,
         hints: Hints,
@@ -91,57 +93,62 @@ class Background:
         self._replica = replica
         self._hints = hints
         self._epochs = OwnershipEpochs(replica.topology)
-        self.registry = registry = Registry(replica.request_ids)
-        self.supervisor = Supervisor(replica, registry, failures)
         self.holdings = holdings = Holdings.of(replica)
-        self.integrity = Integrity(registry, replica, limits)
+        self.integrity = Integrity(runner, replica)
+        self.scrub = Scrub(
+            runner, self.integrity.on_scrub_damage, bytes_per_s=limits.scrub_bytes_per_s
+        )
         self.rebalancer = Rebalancer(
-            registry, replica.number, holdings.topology, proposer,
+            runner, replica.number, holdings.topology, proposer,
             is_proven=replica.proofs.has_all, keeps=self._keeps, disk_usage=disk_usage,
             journal_end=lambda: JournalEnd(replica.number, replica.journal.id, replica.journal.end),
             min_free_bytes=limits.reserve_bytes,
         )  # fmt: skip
         self.handoff = Handoff(
-            registry, hints, limits, fallback, number=replica.number, alarms=replica.alarms
+            runner, hints, limits, fallback, number=replica.number, alarms=replica.alarms
         )
         self.responder = ExchangeResponder(
-            registry, holdings, replica.peer_levels,
+            runner, holdings, replica.peer_levels,
             on_peer_floors=self._on_peer_clocks, keeps_for=self._keeps_for, alarms=replica.alarms,
         )  # fmt: skip
         self.schedule = ExchangeSchedule(
-            registry, holdings, limits,
+            runner, holdings, limits,
             on_peer_floors=self._on_peer_clocks, changed_after=self._epochs.changed_after,
             hints_for=hints.pending_for, store=partial(store_streamed, replica),
             give_up=self._give_up,
         )  # fmt: skip
-        self.reaper = Reaper(registry, replica, holdings, limits, has_hints=self._has_hints)
-        self.pruner = Pruner(registry, replica, limits)
-        self.settler = Settler(registry, replica, limits, is_healthy)
-        self.log_handoff = LogHandoff(registry, replica, is_healthy)
-        self.cleanup = KeyspaceCleanup(registry, replica)
-        self.rebuilder = TreeRebuilder(registry, replica)
+        self.reaper = Reaper(runner, replica, holdings, limits, has_hints=self._has_hints)
+        self.pruner = Pruner(runner, replica, limits)
+        self.settler = Settler(runner, replica, limits, is_healthy)
+        self.log_handoff = LogHandoff(runner, replica, is_healthy)
+        self.cleanup = KeyspaceCleanup(runner, replica)
+        self.rebuilder = TreeRebuilder(runner, replica)
         self.record_cleanup = RecordCleanup(
-            registry, replica, limits, is_healthy=is_healthy, has_hints=self._has_hints
+            runner, replica, limits, is_healthy=is_healthy, has_hints=self._has_hints
         )
-        self.summaries = SummaryCache(registry, replica, limits.summary_bytes)
-        self.expiry_scan = ExpiryScan(registry, replica)
-        self.timer_backfill = TimerBackfill(registry, replica.journal)
-        self.trimmer = JournalTrimmer(registry, replica)
-        self.recount = Recount(registry, replica.live_bytes)
+        self.summaries = SummaryCache(runner, replica, limits.summary_bytes)
+        self.expiry_scan = ExpiryScan(runner, replica)
+        self.timer_backfill = TimerBackfill(runner, replica.journal)
+        self.trimmer = JournalTrimmer(runner, replica)
+        self.recount = Recount(runner, replica.live_bytes)
         self.evictor = Evictor(
-            registry, replica, coordinator, latches, limits, lambda: disk_usage().bytes
+            runner, replica, coordinator, latches, limits, lambda: disk_usage().bytes
         )
-        self.journal_handoff = JournalHandoff(registry, replica, is_healthy)
-        self.rollback_check = RollbackCheck(registry, replica, is_healthy)
-        self.member_count = MemberCount(registry, replica.live_bytes)
+        self.journal_handoff = JournalHandoff(runner, replica, is_healthy)
+        self.rollback_check = RollbackCheck(runner, replica, is_healthy)
+        self.member_count = MemberCount(runner, replica.live_bytes)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
-        self.integrity.on_scrubbed = self._on_scrubbed
+        self.scrub.on_scrubbed = self._on_scrubbed
+        services = [each for each in vars(self).values() if isinstance(each, Service)]
+        self.supervisor = Supervisor(runner, services, failures, replica.topology.partitions)
 
-    def on_topology(self, tick: Tick) -> None:
+    def on_topology(self) -> None:
         """Notify the services that the replica has applied a new topology."""
         before = self._epochs.epoch
         self._epochs.follow(self._replica.topology)
-        self.supervisor.on_topology(self._epochs.changed_after(before), tick)
+        self.supervisor.on_topology(
+            self._epochs.changed_after(before), self._replica.topology.partitions
+        )
 
     def convergence(self) -> Convergence:
         """Return this node's pending anti-entropy work and Merkle roots. Costs O(partitions)."""
@@ -156,9 +163,9 @@ class Background:
         busy += replica.proofs.fences.pending
         return Convergence(replica.proofs.unproven, replica.trees.unknown, busy, roots)
 
-    def _on_scrubbed(self, records: Sequence[tuple[StorageKey, bytes]], tick: Tick) -> None:
+    def _on_scrubbed(self, records: Sequence[tuple[StorageKey, bytes]]) -> None:
         cleanup = self.record_cleanup
-        self.supervisor.run(cleanup.job, cleanup.on_scrubbed, records, tick)
+        self.supervisor.run(cleanup.job, cleanup.on_scrubbed, records)
 
     def _has_hints(self) -> bool:
         return self._hints.pending > 0

@@ -52,6 +52,10 @@ class Family(IntEnum):
     """
 
 
+class StoreError(Exception):
+    """The base class of the faults of the local store (kvnode.storage.port.StorageError)."""
+
+
 def is_end(pairs: Sequence[tuple[bytes, bytes]], limit: int) -> bool:
     """Return whether a store scan that returned `pairs` has reached the end of its range.
 

@@ -5,21 +5,22 @@ this iteration of the node's loop has reached its read limit (kvnode.core.backlo
 operations of the same event need not wait with it. The core accepts frames in any order, so it
 makes no difference that one frame's operations are handled in several iterations.
 
-The result of a scan is cut before the first entry that must wait, as if the scan had ended there.
-The component that requested the scan continues after the last entry.
+The keys that a task fetches are cut before the first one that must wait. The task then fetches the
+rest again.
 
 Invariants:
 - Each operation is in exactly one of the two parts, and both parts keep the order.
 - An operation that needs no data never waits.
-- A scan's result waits only if its first entry must.
+- A task waits only if its first key must.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from kvnode.core.background_messages import BackgroundRequests
-from kvnode.core.messages import ClientOps, Event, PeerReplies, PeerRequests, Scanned
+from kvnode.core.messages import ClientOps, Event, PeerReplies, PeerRequests, Resume
 
 
 def split(
@@ -37,7 +38,7 @@ def split(
     for event in events:
         if not waits(event):
             now.append(event)
-        elif isinstance(event, Scanned):
+        elif isinstance(event, Resume):
             beginning = _beginning(event, waits)
             (now if beginning else later).append(beginning or event)
         else:
@@ -47,7 +48,7 @@ def split(
 
 
 def pieces(event: Event) -> list[Event]:
-    """Split an event into smaller events that each hold one operation or one scanned entry."""
+    """Split an event into smaller events that each hold one operation or one fetched key."""
     match event:
         case ClientOps(session, gets, puts, digests):
             ones: list[Event] = [ClientOps(session, (get,), ()) for get in gets]
@@ -64,8 +65,8 @@ def pieces(event: Event) -> list[Event]:
             ones += [PeerReplies(sender, forwards=(result,)) for result in forwards]
         case BackgroundRequests(sender, requests):
             ones = [BackgroundRequests(sender, (request,)) for request in requests]
-        case Scanned(number, pairs) if pairs:
-            ones = [Scanned(number, [pair], is_cut=True) for pair in pairs]
+        case Resume(number, keys, with_traces):
+            ones = [Resume(number, (key,), with_traces) for key in keys]
         case _:
             return [event]
     # Return an event with a single operation unchanged, because callers recognize waiting events by
@@ -73,9 +74,7 @@ def pieces(event: Event) -> list[Event]:
     return ones if len(ones) > 1 else [event]
 
 
-def _beginning(event: Scanned, waits: Callable[[Event], bool]) -> Scanned | None:
-    """Return a scan's result up to the first entry that must wait for data, or None if the very
-    first entry must wait.
-    """
+def _beginning(event: Resume, waits: Callable[[Event], bool]) -> Resume | None:
+    """Return the event with its keys before the first that must wait, or None without any."""
     ready = next(at for at, one in enumerate(pieces(event)) if waits(one))
-    return Scanned(event.id, (event.pairs or [])[:ready], is_cut=True) if ready else None
+    return replace(event, keys=event.keys[:ready]) if ready else None

@@ -22,15 +22,20 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Steps,
+    Until,
+)
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.messages import Instant, NodeNumber, Scan, Scanned
-from kvnode.core.pacing import rests_until
+from kvnode.core.local_store import Page
+from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.conflict_log import key_of
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import key_in
@@ -48,8 +53,6 @@ _SLICE, _SLICE_BUSY = 512, 128
 """The number of entries that one cleanup scan reads: normally, and while the node serves
 clients.
 """
-_RETRY_US = 60_000_000
-"""Microseconds to wait after a failed read before retrying, so that the store can be rebuilt."""
 _ROW = struct.Struct("<QQB")
 _LEFT = 0x80
 
@@ -113,79 +116,37 @@ def _displacements(topology: Topology, number: NodeNumber) -> Iterator[int]:
 class KeyspaceCleanup(Service):
     """Scans one node's store for obsolete data and removes it."""
 
-    __slots__ = (
-        "_began", "_is_busy", "_latest", "_limit", "_progress", "_replica", "_scan", "_state",
-        "_topology", "_wakes_at", "cleaned", "given_up",
-    )  # fmt: skip
-
     job = JobName.CLEANUP
 
-    def __init__(self, registry: Registry, replica: Replica) -> None:
-        super().__init__(registry)
+    def __init__(self, runner: Runner, replica: Replica) -> None:
+        super().__init__(runner)
         self._replica = replica
-        self._progress: CleanupProgress | None = None
-        """The cleanup's progress, or None until the saved progress has been read from the store."""
+        self._progress = CleanupProgress()
         self._topology: Topology | None = None
         self._latest = 0
         """The latest epoch that may have left obsolete data here, cached for `_topology`."""
-        self._scan = 0
-        """The id of the store scan whose result is outstanding, or 0."""
-        self._limit = _SLICE
-        self._state = (0, 0, 0, 0)
-        """The topology epoch and several change counters at the time of the outstanding scan. If
-        any has changed when the result arrives, the result may be stale and is discarded.
-        """
-        self._began = self._wakes_at = Instant(0)
-        self._is_busy = False
         self.cleaned = 0
         """The number of records removed since the process started."""
         self.given_up = 0
         """The number of whole partitions dropped since the process started."""
 
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None if no cleanup is due or a store scan
-        is outstanding.
-        """
-        return self._wakes_at if self._is_due and not self._scan else None
-
-    def on_time(self, tick: Tick) -> None:
-        """Request the next batch of stored entries to examine, if a cleanup is due."""
-        if not self._is_due or self._scan or tick.now < self._wakes_at:
-            return
-        self._began, self._is_busy = tick.now, tick.is_busy
-        self._scan = self._new_id()
-        if self._progress is None:
-            tick.out.scans.append(Scan(self._scan, Family.META, CLEANED, CLEANED + b"\x00", 1))
-            return
-        if not self._progress.aim:
-            self._progress = CleanupProgress(self._progress.cleaned, self._latest)
-        self._limit = _SLICE_BUSY if tick.is_busy else _SLICE
-        self._state = self._now()
-        family, place = _FAMILIES[self._progress.family], self._progress.place
-        tick.out.scans.append(Scan(self._scan, family, place, None, self._limit))
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Remove the obsolete entries in a batch that the store has read, or load the saved
-        progress.
-        """
-        now = tick.now
-        if event.id != self._scan:
-            return
-        self._scan = 0
-        self._wakes_at = rests_until(self._began, now) if self._is_busy else now
-        if event.pairs is None:
-            self._wakes_at = Instant(now + _RETRY_US)
-        elif self._progress is None:
-            # Trust the saved progress only if the store has lost no data. A lost file may have held
-            # the cleanup's deletions.
-            is_known = bool(event.pairs) and self._replica.is_proven
-            self._progress = (
-                CleanupProgress.decode(event.pairs[0][1]) if is_known else CleanupProgress()
-            )
-        # If the state has changed since the scan was requested, the same entries are read again.
-        elif self._state == self._now():
-            is_last = not event.is_cut and is_end(event.pairs, self._limit)
-            self._take(self._progress, event.pairs, is_last=is_last)
+    def run(self) -> Steps[None]:
+        """Examine the store, a slice at a time, whenever a change may have left obsolete data."""
+        yield Until(lambda: self._is_due)
+        saved = self.store.scan(Family.META, CLEANED, CLEANED + b"\x00", 1).pairs
+        # Trust the saved progress only if the store has lost no data. A lost file may have held the
+        # cleanup's deletions.
+        if saved and self._replica.is_proven:
+            self._progress = CleanupProgress.decode(saved[0][1])
+        while True:
+            yield Until(lambda: self._is_due)
+            progress = self._progress
+            if not progress.aim:
+                progress = CleanupProgress(progress.cleaned, self._latest)
+            limit = _SLICE_BUSY if self.tick.is_busy else _SLICE
+            page = self.store.scan(_FAMILIES[progress.family], progress.place, None, limit)
+            self._take(progress, page)
+            yield from self.rest(self.now)
 
     def give_up(self, partition: Partition) -> None:
         """Drop a partition that this node no longer owns and has handed over completely."""
@@ -200,20 +161,14 @@ class KeyspaceCleanup(Service):
             self._topology = topology
             self._latest = _latest(topology, self._replica.number)
         latest, progress = self._latest, self._progress
-        if not latest or progress is None:
-            return latest > 0
+        if not latest:
+            return False
         is_again = bool(progress.has_left or progress.aim) and not topology.transfers
         return progress.cleaned < latest or is_again
 
-    def _now(self) -> tuple[int, int, int, int]:
-        replica, removed = self._replica, self._replica.conflicts.removed
-        return replica.topology.epoch, replica.node_clock.drops, removed, replica.early
-
-    def _take(
-        self, progress: CleanupProgress, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
-    ) -> None:
+    def _take(self, progress: CleanupProgress, page: Page) -> None:
         family = _FAMILIES[progress.family]
-        for name, data in pairs:
+        for name, data in page.pairs:
             key = _KEY_IN[family](name)
             if not is_storage_key(key) or not self._is_left(family, key):
                 continue
@@ -221,8 +176,8 @@ class KeyspaceCleanup(Service):
                 self._remove(family, name, key, data)
             else:
                 progress = progress._replace(has_left=True)
-        if not is_last:
-            progress = progress._replace(place=pairs[-1][0] + b"\x00")
+        if page.next is not None:
+            progress = progress._replace(place=page.next)
         elif progress.family + 1 < len(_FAMILIES):
             progress = progress._replace(family=progress.family + 1, place=b"")
         else:

@@ -25,7 +25,6 @@ from kvnode.core.background_messages import (
     SettleResponse,
     SpaceReport,
 )
-from kvnode.core.batch import Family
 from kvnode.core.clients.results import Detail as Detail
 from kvnode.core.clients.results import DigestResult as DigestResult
 from kvnode.core.clients.results import Failure as Failure
@@ -200,23 +199,6 @@ replies with PutResult or Failure. Every request gets a response, unless the req
 # ---- to the local store ---------------------------------------------------------------------
 
 
-class Scan(NamedTuple):
-    """A request to read up to `limit` entries of a key range from the local store.
-
-    A `Scanned` event delivers the result in a later iteration of the node's loop. The result shows
-    the store at the time of the scan, so later writes may have made the result stale.
-    """
-
-    id: int
-    family: Family
-    start: bytes
-    end: bytes | None
-    limit: int
-    is_reverse: bool = False
-    keyspace: bytes = b""
-    """If not empty, the store may leave out records that are not stored under this keyspace."""
-
-
 # ---- events ---------------------------------------------------------------------------------
 
 
@@ -311,19 +293,16 @@ class SyncedUpTo:
 
 
 @dataclass(slots=True)
-class Scanned:
-    """An event: the result of a Scan. `pairs` is None if the store could not be read.
+class Resume:
+    """An event that a node sends to itself, so that a task continues in a later turn.
 
-    If `is_cut` is False, use `kvnode.core.batch.is_end` to find out whether the scan reached the
-    end of its range.
+    That turn has read the records of `keys`. See kvnode.core.jobs.steps.Fetch.
     """
 
     id: int
-    pairs: list[tuple[bytes, bytes]] | None
-    is_cut: bool = False
-    """Whether the result was truncated to limit the work in one iteration of the node's loop. If
-    so, the range has not ended, and the next scan must start after the last pair.
-    """
+    keys: Sequence[StorageKey] = ()
+    with_traces: bool = False
+    incoming: Sequence[bytes] = ()
 
 
 @dataclass(slots=True)
@@ -377,7 +356,7 @@ Event = (
     | SyncedUpTo
     | BackgroundRequests
     | BackgroundResponses
-    | Scanned
+    | Resume
     | PeerBallots
     | PeerStatus
     | TopologyChanged
@@ -396,7 +375,8 @@ class Outbox:
     clients: dict[SessionId, list[Result]] = field(default_factory=dict)
     held_peers: dict[NodeNumber, list[PeerMessage]] = field(default_factory=dict)
     held_clients: dict[SessionId, list[Result]] = field(default_factory=dict)
-    scans: list[Scan] = field(default_factory=list)
+    resumes: list[Resume] = field(default_factory=list)
+    """The events that the runtime is to submit to this node."""
     pages: list[tuple[SessionId, ListResult | Failure]] = field(default_factory=list)
     changes: tuple[tuple[SessionId, ChangesResult | Failure], ...] = ()
     """The responses to calls of the change feed."""

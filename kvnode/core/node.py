@@ -1,14 +1,15 @@
 """The core of a node: each turn takes a batch of events and decides what must be done.
 
     plan(events)                     -> the keys of the records and hints that the turn needs
-    apply(events, records, now, ...) -> one write batch, messages by destination, and scans
+    apply(events, records, now, ...) -> one write batch, and messages by destination
 
 The runtime fetches the records with one multi-get and writes the batch. It sends most messages at
-once, and the `held` ones when the write-ahead log is durable. It answers each scan with an event.
+once, and the `held` ones when the write-ahead log is durable.
 Messages to this node itself come back as events, so the local replica is a replica like any other.
 
 Invariants:
-- Nothing here performs I/O. The same events, records and times give the same result.
+- Nothing here performs I/O, apart from scans through `LocalStore`. The same events, stored data and
+  times give the same result.
 - Turns are applied in the order in which they were planned.
 - A turn that only serves gets and puts calls no background service and no scan coordinator.
 """
@@ -17,14 +18,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import TypeVar, TypeVarTuple, assert_never
+from typing import TypeVar, assert_never
 
 from kvnode.core.background import Background
 from kvnode.core.background_messages import (
     BackgroundRequests,
     BackgroundResponses,
     SpaceReport,
-    refuse,
 )
 from kvnode.core.batch import WriteBatch
 from kvnode.core.conditional.acceptor import KeyAcceptor
@@ -32,7 +32,6 @@ from kvnode.core.conditional.eligibility import Eligibility
 from kvnode.core.conflicts.restoring import restore
 from kvnode.core.constants import SERVED_US, SERVICE_DELAY_US
 from kvnode.core.eviction.evictor import EVICTION_DELAY_US
-from kvnode.core.eviction.runner import EVICTION_SESSION
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.feed.coordinator import FeedCoordinator
 from kvnode.core.feed.local_requests import LocalRequests
@@ -40,12 +39,14 @@ from kvnode.core.feed_calls import ChangesAbandoned, ClientChanges
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
-from kvnode.core.jobs.service import Service, Tick, job_of_request
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.steps import Tick
 from kvnode.core.journal.responder import JournalResponder
 from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import StorageKey
 from kvnode.core.latches.requester import Latches
 from kvnode.core.liveness.clock_skew import ClockSkews
+from kvnode.core.local_store import LocalStore, ScanFunction
 from kvnode.core.messages import (
     ClientOps,
     ConflictsRestored,
@@ -67,7 +68,7 @@ from kvnode.core.messages import (
     ReplicaReadReply,
     ReplicaWrite,
     ReplicaWriteReply,
-    Scanned,
+    Resume,
     Status,
     SyncedUpTo,
     TopologyChanged,
@@ -89,8 +90,10 @@ from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.space import REPORT_INTERVAL_US, Space
+from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK, job_of_request
 from kvnode.core.ring.topology import Topology
-from kvnode.core.scan.coordinator import INSIDE, ScanCoordinator
+from kvnode.core.scan.coordinator import ScanCoordinator
+from kvnode.core.scan.slices import SliceReader
 from kvnode.core.scan_messages import ClientLists, SliceRequest
 from kvnode.core.settings import Limits
 from kvnode.core.turns.misrouted_writes import reject_misrouted
@@ -108,7 +111,6 @@ _ClusterEvent = (
     | TopologyChanged
     | ConflictsRestored
 )
-_Arguments = TypeVarTuple("_Arguments")
 _Request = TypeVar("_Request", ReplicaWrite, ReplicaRead)
 _NOTHING = Encoded(b"")
 
@@ -137,6 +139,7 @@ class Node:
         cluster_key: bytes,
         node_clock: NodeClock,
         hints: Hints,
+        scan: ScanFunction,
         trees: HashTrees | None = None,
         proofs: UnprovenPartitions | None = None,
         marks: PaxosMarks | None = None,
@@ -157,7 +160,10 @@ class Node:
             marks=marks,
         )  # fmt: skip
         self.replica.journal.origin = JournalOrigin(self.proposer.voter.store_id)
-        self.journal_responder = JournalResponder(self.replica)
+        store = LocalStore(scan, lambda: self.replica.batch)
+        self.runner = Runner(self.replica.request_ids, store)
+        self.journal_responder = JournalResponder(self.replica, self.runner)
+        self.slices = SliceReader(self.replica, self.runner)
         self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels)
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
@@ -171,25 +177,26 @@ class Node:
         )  # fmt: skip
         self.space: Space = self.replica.space
         self.space.is_healthy = self.coordinator.is_healthy
-        self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
+        self.pages = ScanCoordinator(
+            self.replica, self.coordinator, self.slices, cluster_key=cluster_key
+        )
         self.feed = FeedCoordinator(
             LocalRequests(self.replica, self.coordinator, self._on_page_request)
         )
         self.background = background = Background(
-            self.replica, self.fallback, hints, self.proposer, limits,
+            self.runner, self.replica, self.fallback, hints, self.proposer, limits,
             coordinator=self.coordinator, latches=self.latches, disk_usage=disk_usage,
             failures=job_failures or {},
         )  # fmt: skip
         self.handoff, self.integrity = background.handoff, background.integrity
         self.rebalancer, self.jobs = background.rebalancer, background.supervisor
         self.evictor = background.evictor
-        self._services = background.registry
         self.skews = ClockSkews(
             number, members=len(topology.members), max_skew_ms=limits.max_skew_ms
         )
         self.why_clock_is_off = ""
         """How this node's clock is wrong, or "" if it is not. Any thread may read this."""
-        self.plan = PrefetchPlanner(self.coordinator, self.fallback, self._services, self.jobs).plan
+        self.plan = PrefetchPlanner(self.coordinator, self.fallback, self.jobs).plan
         """Returns the keys that must be fetched from the store before `apply` handles these
         events.
         """
@@ -246,11 +253,11 @@ class Node:
     def propose(self, proposal: Proposal) -> None:
         """Queue a topology change. The next call of `apply` starts a Paxos round for it."""
         self.proposer.submit(proposal)
-        self._services.wake()
+        self.runner.wake()
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due, at which time `apply` must run even without events."""
-        due_at = self._services.due_at
+        due_at = self.runner.due_at
         for at in (self.coordinator.next_wake(), self._pages_due_at, self.feed.due_at):
             if at is not None and at < due_at:
                 due_at = at
@@ -262,10 +269,8 @@ class Node:
         The caller must have no earlier event queued and no batch left to write. Returns the
         messages to send, or None if the event was not handled and must go through `apply`.
         """
-        if event.reads or event.forwards or self.evictor.runner.awaited:
+        if event.reads or event.forwards or self.coordinator.internal.callbacks:
             return None
-        if self.feed.local.pending and self.coordinator.conditional.queues.rounds:
-            return None  # The feed may be waiting for the Paxos round that these complete.
         out = Outbox()
         is_done = self.coordinator.on_plain_acks(event.sender, event.writes, out, now, wall_ms)
         return out if is_done else None
@@ -323,41 +328,44 @@ class Node:
                     self._on_background_requests(event)
                 case BackgroundResponses():
                     self._on_background_responses(event)
-                case Scanned():
-                    self._on_scanned(event)
+                case Resume():
+                    self.runner.on_resume(event)
                 case _:
                     self._on_cluster_event(event)
-        self.coordinator.end()
-        # A quorum read that a client's scan started can finish after that scan has ended. The scan
-        # coordinator must still collect the result.
-        if self._pages_due_at is None and INSIDE in out.clients:
-            self._begin_pages()
-        if self._pages_due_at is not None:
-            self.pages.end(is_busy=self.is_serving(now))
-            self._pages_due_at = self.pages.next_wake()
-        if self.feed.due_at is not None or self.feed.local.pending:
-            is_sure = self._is_time_sure()
-            self.feed.run(out, now, wall_ms if is_sure else 0)
-        if EVICTION_SESSION in out.clients or (
-            replica.journal.pending and self.background.trimmer.is_needed
-        ):
-            self._services.wake()
-        elif replica.live_bytes.is_changed or self.coordinator.usage.unreported:
-            self._services.wake(Instant(now + EVICTION_DELAY_US))
-        if now >= self._services.due_at or replica.damaged or replica.disputed:
-            self._run_services()
-        elif hints or replica.conflicts.changes != self._conflict_changes:
+        if replica.journal.pending and self.background.trimmer.is_needed():
+            self.runner.wake()
+        self._end_turn(now)
+        if replica.live_bytes.is_changed or self.coordinator.usage.unreported:
+            self.runner.wake(Instant(now + EVICTION_DELAY_US))
+        if hints or replica.conflicts.changes != self._conflict_changes:
             # These events may have stored a hint or created a conflict. Wake the background
             # services after a delay, so that they handle many such changes together.
-            self._services.wake(Instant(now + SERVICE_DELAY_US))
+            self.runner.wake(Instant(now + SERVICE_DELAY_US))
         if self.journal_responder.subscriptions.count and replica.journal.pending:
             self.journal_responder.wake(now, out)
         turn = Turn(replica.turn, replica.end(), out)
         if replica.refuses or replica.live_bytes.keyspaces or self.space.has_been_full:
             self.space.report(out, now)
             if replica.refuses:  # Only a turn notices that the disk has room again.
-                self._services.wake(Instant(now + REPORT_INTERVAL_US))
+                self.runner.wake(Instant(now + REPORT_INTERVAL_US))
         return turn
+
+    def _end_turn(self, now: Instant) -> None:
+        """Let the coordinators and the tasks continue, until neither has work for the other."""
+        has_run_services, replica = False, self.replica
+        while True:
+            self.coordinator.end()
+            if self._pages_due_at is not None:
+                self.pages.end(is_busy=self.is_serving(now))
+                self._pages_due_at = self.pages.next_wake()
+            if self.feed.due_at is not None:
+                self.feed.run(self._out, now, self._wall_ms if self._is_time_sure() else 0)
+            if replica.damaged or replica.disputed:
+                self.jobs.run(self.integrity.job, self.integrity.on_found, *replica.take_damage())
+            if not (self.runner.has_new_results if has_run_services else now >= self.runner.due_at):
+                return
+            self._run_services()
+            has_run_services = True
 
     # ---- client operations, and reads and writes between replicas ------------------------
 
@@ -459,13 +467,13 @@ class Node:
         for write in event.writes:
             if write.id <= OPERATION_ID_MAX:
                 coordinator.on_write_reply(sender, write)
-            elif service := self._services.owner_of(write.id):
-                self._deliver(service, service.on_write_reply, sender, write)
+            else:
+                self.runner.on_response(sender, write)
         for read in event.reads:
             if read.id <= OPERATION_ID_MAX:
                 coordinator.on_read_reply(sender, read)
-            elif service := self._services.owner_of(read.id):
-                self._deliver(service, service.on_read_reply, sender, read)
+            else:
+                self.runner.on_response(sender, read)
         for forward in event.forwards:
             coordinator.on_forward_reply(sender, forward)
 
@@ -475,55 +483,41 @@ class Node:
         sender = event.sender
         for request in event.requests:
             if isinstance(request, SliceRequest):
-                self.pages.slices.on_request(sender, request, self._out)
-                continue
-            if isinstance(request, JournalRequest):
-                self.journal_responder.on_request(sender, request, self._now, self._out)
-                continue
-            if isinstance(request, SpaceReport):
+                self.slices.on_request(sender, request, self._out)
+            elif isinstance(request, JournalRequest):
+                self.journal_responder.on_request(sender, request, self._out)
+            elif isinstance(request, SpaceReport):
                 self.space.on_report(sender, request)
-                continue
-            service = self._services.by_request_type[type(request)]
-            if not self.jobs.is_paused(service.job):
-                self._deliver(service, service.on_request, sender, request)
-            elif (refusal := refuse(request)) is not None:
-                self._out.send(sender, refusal)
+            else:
+                self._wake_services()
+                self.jobs.on_request(sender, request)
 
     def _on_background_responses(self, event: BackgroundResponses) -> None:
         for response in event.responses:
-            if service := self._services.owner_of(response.id):
-                self._deliver(service, service.on_response, event.sender, response)
-            elif isinstance(response, JournalResponse | JournalWake):
+            if isinstance(response, JournalWake):
+                self.feed.on_response(event.sender, response)
+            elif response.id & TAG_MASK != CLIENT_SCAN_TAG:
+                self.runner.on_response(event.sender, response)
+            elif isinstance(response, JournalResponse):
                 self.feed.on_response(event.sender, response)
             else:
                 self.pages.on_response(event.sender, response)
 
-    def _on_scanned(self, event: Scanned) -> None:
-        if service := self._services.owner_of(event.id):
-            self._deliver(service, service.on_scanned, event)
-        elif event.id in self.journal_responder.reads:
-            self.journal_responder.on_scanned(event, self._out)
-        else:
-            self.pages.slices.on_scanned(event, self._out)
-
-    def _deliver(
-        self, service: Service, handler: Callable[[*_Arguments, Tick], None], *event: *_Arguments
-    ) -> None:
-        """Call a handler of a background service, and schedule the services to run at the end of
-        `apply`.
-        """
-        self._services.wake()
-        self.jobs.run(service.job, handler, *event, self._tick())
+    def _wake_services(self) -> None:
+        """Prepare the services for an event, and have their tasks run at the end of the turn."""
+        self.runner.tick = self._tick()
+        self.runner.wake()
 
     def _run_services(self) -> None:
         # The lag must grow even while the anti-entropy job is paused.
         self.background.holdings.lag.follow(self.replica.topology, self._now)
+        self.runner.tick = self._tick()
+        self.runner.run()
         # The Paxos proposer is not a background service, because it must never be paused. It runs
         # after the services, so that it can propose the rebalancer's new steps at once.
-        self.jobs.on_time(self._tick())
         self.proposer.on_time(self._now, self._out)
         if (proposes_at := self.proposer.next_wake()) is not None:
-            self._services.wake(proposes_at)
+            self.runner.wake(proposes_at)
         self._conflict_changes = self.replica.conflicts.changes
 
     def _is_time_sure(self) -> bool:
@@ -542,7 +536,7 @@ class Node:
     # ---- the state of the cluster --------------------------------------------------------
 
     def _on_cluster_event(self, event: _ClusterEvent) -> None:
-        self._services.wake()
+        self._wake_services()
         match event:
             case PeerUp() | PeerDown() | PeerSuspect() | PeerResponsive():
                 self._on_peer(event)
@@ -567,7 +561,7 @@ class Node:
                 self.coordinator.follow()
                 self.pages.follow()
                 self.feed.on_members_changed()
-                self.background.on_topology(self._tick())
+                self.background.on_topology()
             case _:
                 assert_never(event)
         self._follow_clocks()
@@ -589,14 +583,14 @@ class Node:
                 self.space.on_peer_changed(node, is_up=True)
                 self.journal_responder.has_met_peer = True
                 self.coordinator.on_peer_up(node)
-                self.jobs.on_up(node, self._tick())
+                self.jobs.on_up(node)
                 self.proposer.on_up(node)
             case PeerDown(node):
                 self.skews.on_down(node)
                 self.space.on_peer_changed(node, is_up=False)
                 self.coordinator.on_peer_down(node)
                 self.pages.on_peer_unavailable()
-                self.jobs.on_down(node, self._tick())
+                self.jobs.on_down(node)
                 self.proposer.on_down(node)
             case PeerSuspect(node):
                 self.coordinator.on_peer_suspect(node)

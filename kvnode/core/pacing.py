@@ -24,3 +24,19 @@ def page_rests_until(began: Instant, now: Instant) -> Instant:
     The pause is shorter than for background work, because a client is waiting.
     """
     return rests_until(began, now, times=PAGE_REST_TIMES, most_us=PAGE_REST_US)
+
+
+class RateLimit:
+    """Spaces out work so that it stays within a rate, apart from a short burst after a pause."""
+
+    __slots__ = ("_burst_us", "_free_at")
+
+    def __init__(self, burst_us: float) -> None:
+        """`burst_us` is how much unused time can be saved up."""
+        self._burst_us = burst_us
+        self._free_at = -burst_us
+
+    def reserve(self, now: Instant, count: int, per_s: float) -> Instant:
+        """Charge `count` units at a rate, and return the time from which they may be used."""
+        self._free_at = max(self._free_at, now - self._burst_us) + 1e6 * count / per_s
+        return Instant(max(now, round(self._free_at)))

@@ -170,6 +170,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         proposer=proposer,
         job_failures=start.job_failures,
         disk_usage=start.disk_usage,
+        scan=engine.scan,
         peer_levels=peer_levels,
     )
     node.replica.proofs.fences.load(fences)

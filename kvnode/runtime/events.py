@@ -13,7 +13,6 @@ from kvnode.core.background_messages import (
     SETTLE_RESPONSES,
     BackgroundRequests,
     BackgroundResponses,
-    KeysResponse,
 )
 from kvnode.core.constants import TURN_OPERATIONS
 from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
@@ -33,6 +32,7 @@ from kvnode.core.messages import (
     ReplicaReadReply,
     ReplicaWrite,
     ReplicaWriteReply,
+    Resume,
 )
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
@@ -53,9 +53,8 @@ def size_of(event: Any) -> int:  # any Event; mypy is slow on such a large union
         return len(event.gets) + len(event.puts) + len(event.digests)
     if kind is PeerRequests or kind is PeerReplies:
         return len(event.writes) + len(event.reads) + len(event.forwards)
-    if isinstance(event, BackgroundResponses):
-        slices = (len(one.records) for one in event.responses if isinstance(one, KeysResponse))
-        return max(1, sum(slices))
+    if kind is Resume:
+        return max(1, len(event.keys))
     return 1
 
 

@@ -12,8 +12,8 @@ Invariants:
 - If the store is stalled or the disk is full, the batch is retried and all later turns wait. After
   `failover_ms` the node turns clients and peers away, so that they use other nodes.
 - The node also turns them away while a sync or a read hangs (kvnode.core.liveness.disk_stall).
-- Any other storage error stops the node. So does a corrupt block, but the turn that found it still
-  completes and abstains for the affected keys (kvnode.lifecycle.serve rebuilds the store).
+- Any other storage error stops the node. So does a corrupt block, but a turn that met it in a point
+  read still completes and abstains for those keys (kvnode.lifecycle.serve rebuilds the store).
 
 kvnode.runtime.turns decides when a turn runs. See docs/internals/architecture.md.
 """
@@ -29,9 +29,9 @@ from typing import Protocol, TypeVar
 
 from kvnode.core.backlog import Backlog
 from kvnode.core.batch import Family
-from kvnode.core.constants import COLD_KEYS_MAX, INBOX_EVENTS_MAX, SCAN_BYTES
+from kvnode.core.constants import COLD_KEYS_MAX, INBOX_EVENTS_MAX
 from kvnode.core.feed_calls import ChangesResult
-from kvnode.core.jobs.failures import JobFailed, JobName
+from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import StorageKey
 from kvnode.core.liveness.clock_skew import NEWS_MS
 from kvnode.core.liveness.cluster_time import ClusterTime
@@ -45,8 +45,6 @@ from kvnode.core.messages import (
     PeerMessage,
     PeerReplies,
     Result,
-    Scan,
-    Scanned,
     SessionId,
     SyncedUpTo,
 )
@@ -66,7 +64,6 @@ from kvnode.storage.port import (
     Position,
     ReadFailure,
     StorageDamaged,
-    StorageError,
     StorageFull,
     StorageStalled,
 )
@@ -203,7 +200,6 @@ class Pump:
         """When the oldest event in the backlog was queued, as of the last turn."""
         self._unreadable: set[bytes] = set()
         """The keys that could not be read in this turn."""
-        self._scans: deque[Scan] = deque()
         self._held: deque[tuple[Position, Instant, Outbox]] = deque()
         """Outboxes that wait for a sync, each with the log position it needs and its start time."""
         self._held_since: Instant | None = None
@@ -348,6 +344,9 @@ class Pump:
                 self.scheduler.wake_without_gap()
             if self.on_busy is not None and self.is_busy:
                 self.on_busy(now)
+        except StorageDamaged as exc:
+            self._on_alarm(f"the store is damaged: {exc}")
+            self.fail(exc)
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self.fail(exc)
 
@@ -412,7 +411,7 @@ class Pump:
         return records
 
     def _execute(self, turn: Turn, now: Instant) -> None:
-        """Write a turn's batch, send its messages, and run the scans that it requested."""
+        """Write a turn's batch, send its messages, and queue the events for its tasks."""
         out = turn.out
         if turn.batch:
             try:
@@ -437,36 +436,9 @@ class Pump:
             self._node.jobs.run(JobName.SCRUBBING, self._on_scrubbed, out.scrubbed)
         for key, value in out.touched:
             self._on_touched(key, value)
-        if out.scans or self._scans:
-            self._scans.extend(out.scans)
-            self._run_scans()
+        for event in out.resumes:
+            self.submit(event)
         self.scheduler.rearm()
-
-    def _run_scans(self) -> None:
-        """Run queued scans until `SCAN_BYTES` have been read. The rest wait for the next turn."""
-        size = 0
-        while self._scans and size < SCAN_BYTES:
-            scan = self._scans.popleft()
-            try:
-                pairs = self._engine.scan(
-                    scan.family,
-                    scan.start,
-                    scan.end,
-                    scan.limit,
-                    is_reverse=scan.is_reverse,
-                    keyspace=scan.keyspace,
-                )
-            except StorageDamaged as exc:
-                self._on_alarm(f"a range of keys cannot be read from disk: {exc}")
-                self.fail(exc)
-                return
-            except Exception as exc:
-                job = self._node.jobs.owner_of_scan(scan.id)
-                if job is None or isinstance(exc, StorageError):
-                    raise
-                raise JobFailed(job) from exc  # The job asked for a scan that the store rejects.
-            size += sum([len(value) for _, value in pairs])
-            self.submit(Scanned(scan.id, pairs))
 
     def _stall(self, turn: Turn, why: StorageStalled | StorageFull) -> None:
         """Schedule a retry of a turn whose batch the store has rejected."""

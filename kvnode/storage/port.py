@@ -34,13 +34,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NewType, Protocol, TypeAlias
 
-from kvnode.core.batch import Change, Family, Range, WriteBatch, is_end
+from kvnode.core.batch import Change, Family, Range, StoreError, WriteBatch, is_end
 
 Position = NewType("Position", int)
 """A write's sequence number, counted from 1 since the engine was opened. 0 means no write yet."""
 
 
-class StorageError(Exception):
+class StorageError(StoreError):
     """A fault of the local store. Each subclass defines whether a failed write was applied."""
 
 

@@ -9,9 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.core.antientropy.exchange import PAGE
-from kvnode.core.antientropy.exchange_runner import ANSWER_US, ExchangeRunner, Run
-from kvnode.core.keys import Partition
-from kvnode.core.messages import Instant, NodeNumber
+from kvnode.core.antientropy.exchange_runner import ExchangeRunner, Name
 from kvnode.core.replica.hash_trees import LEAVES
 
 _RUNNING_MAX = 32
@@ -21,14 +19,11 @@ _RUNNING_MAX = 32
 class RemoteExchangeRunner(ExchangeRunner):
     """Queues and runs the exchanges that this node initiates with other regions."""
 
-    __slots__ = ("_local", "_width")
-
     def __init__(self, local: ExchangeRunner, *arguments: Any, **options: Any) -> None:
         """Take the runner for this node's own region, and the arguments of `ExchangeRunner`."""
         super().__init__(*arguments, **options)
         self._local = local
         self._width = _RUNNING_MAX
-        self.copies = local.copies  # Both share `transfer_bytes_per_s`.
 
     @property
     def _running_max(self) -> int:
@@ -36,7 +31,7 @@ class RemoteExchangeRunner(ExchangeRunner):
         is_streaming = any(run.begun.may_copy for run in self._runs.values())
         return min(self._width, super()._running_max) if is_streaming else self._width
 
-    def _next_queued(self) -> tuple[NodeNumber, Partition] | None:
+    def _next_queued(self) -> Name | None:
         """Skip the partitions that are being exchanged, which may bring the same records."""
         if not self._queue:
             return None
@@ -48,14 +43,9 @@ class RemoteExchangeRunner(ExchangeRunner):
         leaves = LEAVES * len(self._holdings.proofs.owned())
         return PAGE // 2 * leaves // max(1, self._holdings.trees.census.records)
 
-    def _on_timeout(self, run: Run) -> None:
-        if run.repairing:
-            # The link sets the pace of the repairs, and each of them has its own timeout.
-            run.due_at = Instant(self._now + ANSWER_US)
-        else:
-            self._width = max(1, self._width // 2)
-            super()._on_timeout(run)
+    def _on_timeout(self) -> None:
+        self._width = max(1, self._width // 2)
 
-    def _end(self, run: Run, *, is_complete: bool) -> None:
+    def _end(self, name: Name, *, is_complete: bool) -> None:
         self._width = min(self._width + is_complete, _RUNNING_MAX)
-        super()._end(run, is_complete=is_complete)
+        super()._end(name, is_complete=is_complete)

@@ -15,7 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence, Set
+from collections.abc import Callable, Container, Mapping, Set
 from typing import NamedTuple, assert_never
 
 from kvnode.core.antientropy.closing import NO_REPORT, BallotCloser, PaxosReport
@@ -36,12 +36,17 @@ from kvnode.core.background_messages import (
     TakeOver,
     refuse,
 )
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.features import PeerLevels
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    without_waiting,
+)
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
+from kvnode.core.local_store import Page
+from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,
     GROUPS,
@@ -219,16 +224,13 @@ OnPeerClock = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
 class ExchangeResponder(Service):
     """Answers peers' anti-entropy requests for this node's Merkle hashes, keys and records."""
 
-    __slots__ = (
-        "_compared", "_holdings", "_keeps_for", "_legacy", "_on_peer_clocks", "_scans", "alarms",
-    )  # fmt: skip
-
     job = JobName.ANTI_ENTROPY
     serves = (RootsRequest, HashesRequest, KeysRequest, TakeOver)
+    needs_disk_space = False
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         holdings: Holdings,
         peer_levels: PeerLevels,
         *,
@@ -239,18 +241,18 @@ class ExchangeResponder(Service):
         """Create the responder.
 
         Args:
-            registry: The registry to join.
+            runner: Runs the tasks.
             holdings: The local state that is compared.
             peer_levels: The features that the peers' releases support.
             on_peer_floors: Receives each node clock that a peer reports.
             keeps_for: Returns whether this node holds data, such as hints, that a node may lack.
             alarms: The list to which messages for the operator are added.
         """
-        super().__init__(registry)
+        super().__init__(runner)
         self._holdings = holdings
         self._on_peer_clocks = on_peer_floors
         self._legacy = LegacyGuard(peer_levels)
-        self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
+        self._scans: TaskGroup[object] = self.new_group()
         self._compared: dict[tuple[NodeNumber, Partition], _Comparison] = {}
         self._keeps_for = keeps_for
         self.alarms = alarms
@@ -262,20 +264,19 @@ class ExchangeResponder(Service):
         """
         return len(self._scans)
 
-    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+    def on_topology(self, changed: Set[Partition]) -> None:
         """Invalidate the comparisons of partitions whose owners have changed."""
         for name in [name for name in self._compared if name[1] in changed]:
             del self._compared[name]
 
-    def on_request(self, sender: NodeNumber, request: ExchangeRequest, tick: Tick) -> None:
+    def on_request(self, sender: NodeNumber, request: ExchangeRequest) -> None:
         """Answer a peer's request for root hashes, tree hashes or keys, or merge the node clock
         (summary of seen writes) that the peer sends after a complete comparison.
         """
+        tick = self.tick
         match request:
             case RootsRequest():
-                answers = tuple(
-                    self._compare(sender, request.id, line, tick) for line in request.lines
-                )
+                answers = tuple(self._compare(sender, request.id, line) for line in request.lines)
                 epoch = self._holdings.topology().epoch
                 response = RootsResponse(request.id, answers, not self._keeps_for(sender), epoch)
                 tick.out.send(sender, response, durable=True)
@@ -284,7 +285,7 @@ class ExchangeResponder(Service):
                 hashes = HashesResponse(request.id, *self._hashes(view, request))
                 tick.out.send(sender, hashes, durable=_is_visited(view))
             case KeysRequest():
-                self._scan(sender, request, tick.out)
+                self._on_keys_request(sender, request)
             case TakeOver():
                 # Merging the peer's node clock writes to disk. If the disk is full, skip the merge;
                 # a later comparison repeats it.
@@ -293,42 +294,34 @@ class ExchangeResponder(Service):
             case _:
                 assert_never(request)
 
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Send the result of a scan to the peer that requested it."""
-        pairs, out = event.pairs, tick.out
-        found = self._scans.pop(event.id, None)
-        if found is None:
-            return
-        peer, request, view = found
-        if pairs is None:
+    def _send_keys(self, peer: NodeNumber, request: KeysRequest) -> None:
+        """Scan the store, and send the peer the keys with their hashes or their records."""
+        trees, out = self._holdings.trees, self.tick.out
+        if (view := self._holdings.compared(peer, request.partition)) is None:
             self._refuse(peer, request, out)
             return
+        first, last = trees.leaf_bounds(view.partition, 0, LEAVES - 1)
+        end = min(last, request.end) if last and request.end else request.end or last
+        page = self.store.scan(Family.RECORDS, max(first, request.start), end, _limit(request))
         if request.wants_records:
-            out.send(peer, self._copies(request, view, pairs, is_busy=tick.is_busy), durable=True)
+            out.send(peer, self._copies(request, view, page), durable=True)
             return
-        page = page_of(pairs, self._holdings.trees, view, limit=_limit(request))
+        hashes, covered = page_of(page, trees, view)
         response = KeysResponse(
             request.id,
             is_known=True,
-            keys=tuple(page.hashes),
-            hashes=tuple(page.hashes.values()),
-            is_last=page.covered is None,
-            covered=page.covered or b"",
+            keys=tuple(hashes),
+            hashes=tuple(hashes.values()),
+            is_last=covered is None,
+            covered=covered or b"",
         )
         out.send(peer, response, durable=_is_visited(view))
 
-    def _copies(
-        self,
-        request: KeysRequest,
-        view: SharedRanges,
-        pairs: Sequence[tuple[bytes, bytes]],
-        *,
-        is_busy: bool,
-    ) -> KeysResponse:
+    def _copies(self, request: KeysRequest, view: SharedRanges, page: Page) -> KeysResponse:
         """Build the response that streams a batch of records to the peer. The records are sent as
         stored, and the receiver verifies their checksums.
         """
-        is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(request))
+        is_shown, (pairs, is_last) = self._holdings.trees.is_shown, page
         shown = [pair for pair in pairs if is_shown(StorageKey(pair[0]), view.least_n)]
         return KeysResponse(
             request.id,
@@ -338,13 +331,11 @@ class ExchangeResponder(Service):
             is_last=is_last,
             covered=b"" if is_last else pairs[-1][0],
             records=tuple([Encoded(data) for _, data in shown]),
-            is_busy=is_busy,
+            is_busy=self.tick.is_busy,
         )
 
-    def _compare(
-        self, peer: NodeNumber, roots_id: int, line: PartitionRoot, tick: Tick
-    ) -> RootResult:
-        holdings = self._holdings
+    def _compare(self, peer: NodeNumber, roots_id: int, line: PartitionRoot) -> RootResult:
+        holdings, tick = self._holdings, self.tick
         view = holdings.compared(peer, line.partition)
         if view is None:
             return RootResult(line.partition, RootComparison.NOT_NOW, is_proven=False, report=b"")
@@ -390,8 +381,8 @@ class ExchangeResponder(Service):
             found += leaves[group * GROUP_LEAVES : (group + 1) * GROUP_LEAVES]
         return True, tuple(found)
 
-    def _scan(self, peer: NodeNumber, request: KeysRequest, out: Outbox) -> None:
-        view = self._holdings.compared(peer, request.partition)
+    def _on_keys_request(self, peer: NodeNumber, request: KeysRequest) -> None:
+        view, out = self._holdings.compared(peer, request.partition), self.tick.out
         # A peer in another region runs four times as many exchanges at once.
         most = 4 * _SCANS_MAX if self._holdings.topology().is_multi_region else _SCANS_MAX
         if view is None or len(self._scans) >= most:
@@ -404,12 +395,7 @@ class ExchangeResponder(Service):
         if not request.limit and is_storage_key(request.start):
             out.send(peer, self._sums(request), durable=_is_visited(view))
             return
-        first, last = self._holdings.trees.leaf_bounds(view.partition, 0, LEAVES - 1)
-        start = max(first, request.start)
-        end = min(last, request.end) if last and request.end else request.end or last
-        scan_id = self._new_id()
-        self._scans[scan_id] = (peer, request, view)
-        out.scans.append(Scan(scan_id, Family.RECORDS, start, end, _limit(request)))
+        self._scans.start(object(), without_waiting(self._send_keys, peer, request))
 
     def _sums(self, request: KeysRequest) -> KeysResponse:
         """Return the hash of each chunk of a collection's keys, with the first key of each
@@ -449,18 +435,16 @@ class ExchangeResponder(Service):
         self._on_peer_clocks(peer, view, PeerClocks(request.report, request.is_proven, began.paxos))
 
 
-def page_of(
-    pairs: Sequence[tuple[bytes, bytes]], trees: HashTrees, view: SharedRanges, *, limit: int
-) -> KeyPage:
+def page_of(page: Page, trees: HashTrees, view: SharedRanges) -> KeyPage:
     """Return the keys and record hashes from a scan, for the keyspaces that both nodes
     replicate.
     """
     hashes = {}
-    for name, data in pairs:
+    for name, data in page.pairs:
         key = StorageKey(name)
         if trees.is_shown(key, view.least_n):
             hashes[key] = fingerprint_of_any(key, data)
-    return KeyPage(hashes, None if not pairs or is_end(pairs, limit) else pairs[-1][0])
+    return KeyPage(hashes, None if page.is_last else page.pairs[-1][0])
 
 
 def _is_visited(view: SharedRanges | None) -> bool:

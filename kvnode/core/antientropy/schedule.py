@@ -38,11 +38,8 @@ from kvnode.core.antientropy.key_repair import KeyRepairer
 from kvnode.core.antientropy.progress import AntiEntropyProgress
 from kvnode.core.antientropy.remote_runner import RemoteExchangeRunner
 from kvnode.core.antientropy.responder import ExchangeStart, Holdings, OnPeerClock, PeerClocks
-from kvnode.core.antientropy.streaming import Store, StreamSources
+from kvnode.core.antientropy.streaming import Store, StreamReceiver, StreamSources
 from kvnode.core.background_messages import (
-    BackgroundResponse,
-    HashesResponse,
-    KeysResponse,
     PartitionRoot,
     RootComparison,
     RootResult,
@@ -51,20 +48,22 @@ from kvnode.core.background_messages import (
     TakeOver,
 )
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Ask,
+    Sleep,
+    Steps,
+    Together,
+)
 from kvnode.core.keys import Partition
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
-    Outbox,
-    ReplicaReadReply,
-    ReplicaWriteReply,
-    Scanned,
 )
 from kvnode.core.replica.node_clock import BadClockReport
 from kvnode.core.ring.partners import partners_of
 from kvnode.core.settings import Limits
-from kvnode.core.timer_wheel import earliest
 
 _BATCH = 32
 """The number of partitions whose tree roots one request compares."""
@@ -78,7 +77,6 @@ _SETTLE_US = 2_000_000
 """Microseconds to wait before comparing partitions with a peer that has come back up. Also the
 interval between checks whether hints are still being delivered to a peer.
 """
-_NEVER = Instant(0)
 
 
 @dataclass(slots=True)
@@ -94,10 +92,8 @@ class _Peer:
     all_at: Instant
     left: deque[Partition] = field(default_factory=deque)
     """The partitions whose root hashes have yet to be sent to the peer in the current round."""
-    request_id: int = 0
-    """The id of the outstanding RootsRequest, or 0."""
-    gives_up_at: Instant = _NEVER
     lines: dict[Partition, ExchangeStart] = field(default_factory=dict)
+    """The comparisons whose root hashes the outstanding request carries."""
     hints: int | None = None
     """The number of hints for this peer at the last check, or None before the first check."""
     is_unproven: bool = False
@@ -107,17 +103,11 @@ class _Peer:
 class ExchangeSchedule(Service):
     """Schedules and starts this node's anti-entropy comparisons with its peers."""
 
-    __slots__ = (
-        "_changed_after", "_hints_for", "_holdings", "_limits", "_now", "_on_peer_clocks", "_out",
-        "_partners", "_peers", "_remote", "_repairers", "_runners", "_sources", "_wakes_at",
-        "exchanges", "former", "progress", "repairer",
-    )  # fmt: skip
-
     job = JobName.ANTI_ENTROPY
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         holdings: Holdings,
         limits: Limits,
         *,
@@ -130,7 +120,7 @@ class ExchangeSchedule(Service):
         """Create the schedule, with its exchange runner and key repairer.
 
         Args:
-            registry: The registry to join.
+            runner: Runs the tasks.
             holdings: The local state that is compared.
             limits: The node's settings.
             on_peer_floors: Receives each node clock that a peer reports.
@@ -139,7 +129,7 @@ class ExchangeSchedule(Service):
             store: Stores a streamed record.
             give_up: Drops all local data of a partition that has been handed over.
         """
-        super().__init__(registry)
+        super().__init__(runner)
         self._holdings = holdings
         self._limits = limits
         self._on_peer_clocks = on_peer_floors
@@ -148,32 +138,27 @@ class ExchangeSchedule(Service):
         self._peers: dict[NodeNumber, _Peer] = {}
         self._partners = partners_of(holdings.topology(), holdings.number)
         self._sources = StreamSources()
-        self._now = Instant(0)
-        self._out = Outbox()
-        self._wakes_at: Instant | None = None
+        self._sweeps: TaskGroup[NodeNumber] = self.new_group()
         self.progress = AntiEntropyProgress()
         self.former = FormerReplica(holdings, give_up)
+        self.copies = StreamReceiver(limits.transfer_bytes_per_s, store)
         self.repairer = KeyRepairer(
-            holdings.number, self._new_id,
-            window=limits.exchange_window, per_s=limits.exchange_keys_per_s,
-        )  # fmt: skip
+            runner, holdings.number, window=limits.exchange_window, per_s=limits.exchange_keys_per_s
+        )
         self.exchanges = ExchangeRunner(
-            holdings, self.repairer, limits, self._new_id,
-            store=store, on_end=self._on_end, on_capacity=self._wake,
+            runner, holdings, self.repairer, limits,
+            copies=self.copies, on_end=self._on_end, is_yielding=self._is_yielding,
         )  # fmt: skip
         wide = limits.between_regions()
         remote_repairer = KeyRepairer(
-            holdings.number, self._new_id,
-            window=wide.exchange_window, per_s=wide.exchange_keys_per_s,
+            runner, holdings.number, window=wide.exchange_window, per_s=wide.exchange_keys_per_s,
             congestion=CongestionWindow(wide, holdings.round_trips_us),
         )  # fmt: skip
         self._remote = RemoteExchangeRunner(
-            self.exchanges, holdings, remote_repairer, wide, self._new_id,
-            store=store, on_end=self._on_end, on_capacity=self._wake,
+            self.exchanges, runner, holdings, remote_repairer, wide,
+            copies=self.copies, on_end=self._on_end, is_yielding=self._is_yielding,
         )  # fmt: skip
-        # Each of these ignores the responses to the other's requests.
         self._runners = (self.exchanges, self._remote)
-        self._repairers = (self.repairer, remote_repairer)
 
     @property
     def exchanges_in_flight(self) -> int:
@@ -183,36 +168,33 @@ class ExchangeSchedule(Service):
     @property
     def fetched_keys(self) -> int:
         """The number of records that this node's key repairs have fetched from its peers."""
-        return sum(repairer.fetched for repairer in self._repairers)
+        return sum(each.repairer.fetched for each in self._runners)
 
     @property
     def repairs_in_flight(self) -> int:
         """The number of keys that are being repaired or are queued, with peers in any region."""
-        return sum(repairer.in_flight for repairer in self._repairers)
+        return sum(each.repairer.in_flight for each in self._runners)
 
     # ---- events --------------------------------------------------------------------------
 
-    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_up(self, peer: NodeNumber) -> None:
         """Schedule a comparison of all partitions with a peer that has become reachable.
 
         The peer may have restarted, so earlier exchanges with it are aborted.
         """
-        for runner in self._runners:
-            runner.on_down(peer)
-        wait = _SETTLE_US if self._holdings.proofs.is_whole else 0
-        at = Instant(tick.now + wait)
+        self.on_down(peer)
+        at = Instant(self.now + (_SETTLE_US if self._holdings.proofs.is_whole else 0))
         self._peers[peer] = _Peer(at, at)
-        self._wakes_at = tick.now
+        self._sweeps.start(peer, self._sweep(peer, self._peers[peer]))
 
-    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_down(self, peer: NodeNumber) -> None:
         """Abort all comparisons with a peer that has gone down."""
         self._peers.pop(peer, None)
+        self._sweeps.cancel(lambda number: number == peer)
         for runner in self._runners:
-            runner.on_down(peer)
-        for repairer in self._repairers:
-            repairer.on_down(peer, tick.now, tick.out)
+            runner.abort(lambda name: name[0] == peer)
 
-    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+    def on_topology(self, changed: Set[Partition]) -> None:
         """Invalidate the comparisons of partitions whose owners have changed.
 
         Partitions that this node has just acquired are compared immediately.
@@ -221,20 +203,23 @@ class ExchangeSchedule(Service):
         self.stop(changed)
         self._sources.forget(changed)
         self.progress.forget(changed)
-        self.former.search(tick.now)
+        self.former.search(self.now)
         for number, peer in self._peers.items():
             peer.lines = {at: begun for at, begun in peer.lines.items() if at not in changed}
             if self._in_a_hurry(number):
-                peer.next_at = min(peer.next_at, tick.now)
-        self._wakes_at = tick.now
+                self._hurry(number, self.now)
 
     def kick(self, now: Instant) -> None:
         """Start a sweep (a comparison of the shared partitions) with every peer immediately."""
-        for peer in self._peers.values():
-            peer.next_at = peer.all_at = min(peer.all_at, now)
-            peer.hints = 0
-        self._wakes_at = now
-        self._registry.wake()
+        for number, peer in self._peers.items():
+            peer.all_at, peer.hints = min(peer.all_at, now), 0
+            self._hurry(number, now)
+
+    def _hurry(self, number: NodeNumber, at: int) -> None:
+        """Have the next round with a peer begin no later than an instant."""
+        if at < (peer := self._peers[number]).next_at:
+            peer.next_at = Instant(at)
+            self._sweeps.wake(number)
 
     def stop(self, partitions: Set[Partition]) -> None:
         """Abort the comparisons of these partitions. The next round of anti-entropy restarts
@@ -243,62 +228,17 @@ class ExchangeSchedule(Service):
         for peer in self._peers.values():
             peer.left = deque(each for each in peer.left if each not in partitions)
         for runner in self._runners:
-            runner.stop(partitions)
+            runner.abort(lambda name: name[1] in partitions)
 
-    def needs(self, message: Message) -> Needs:
-        """Return the local data to read before a batch of streamed records is merged: each key's
-        record, and the timestamp that is kept if the key's tombstone was purged.
+    def run(self) -> Steps[None]:
+        """Run the exchanges that the sweeps queue. Each reachable peer has a sweep of its own."""
+        yield Together([runner.run() for runner in self._runners])
+
+    def _is_yielding(self) -> bool:
+        """Return whether to throttle, because this node or a peer that streams records to it serves
+        clients.
         """
-        keys = message.keys if isinstance(message, KeysResponse) and message.records else ()
-        return Needs(records=keys, tombstones=keys)
-
-    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
-        """Handle a peer's root hash results, or pass its tree hashes, keys or records to the
-        exchange that requested them.
-        """
-        self._now, self._out, self._wakes_at = tick.now, tick.out, tick.now
-        if isinstance(response, RootsResponse):
-            self._on_roots(sender, response)
-        elif isinstance(response, HashesResponse | KeysResponse):
-            for runner in self._runners:
-                runner.on_response(sender, response, tick.now, tick.out)
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Handle the result of a scan of this node's own records."""
-        self._now, self._out, self._wakes_at = tick.now, tick.out, tick.now
-        for runner in self._runners:
-            runner.on_scanned(event.id, event.pairs, tick.now, tick.out)
-
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
-        """Handle a record that was read for a key repair."""
-        for repairer in self._repairers:
-            repairer.on_read_reply(sender, reply, tick.now, tick.out)
-
-    def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
-        """Handle the reply to a repair write."""
-        for repairer in self._repairers:
-            repairer.on_write_reply(sender, reply, tick.now, tick.out)
-
-    def on_time(self, tick: Tick) -> None:
-        """Run the partition comparisons, exchanges and key repairs that are due."""
-        self._now, self._out = now, out = tick.now, tick.out
-        if self._wakes_at is not None and now >= self._wakes_at:
-            for number, peer in self._peers.items():
-                self._sweep(number, peer)
-            # Throttle anti-entropy while this node, or a peer that streams records to it, serves
-            # clients.
-            is_busy = tick.is_busy or now < self.exchanges.copies.yields_until
-            is_busy = is_busy and not self._is_needed()
-            for runner in self._runners:
-                runner.on_time(now, out, is_busy=is_busy)
-            self._wakes_at = self._earliest()
-        for repairer in self._repairers:
-            repairer.on_time(now, out)
-
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        local, remote = self._repairers
-        return earliest(self._wakes_at, local.next_wake(self._now), remote.next_wake(self._now))
+        return (self.tick.is_busy or self.now < self.copies.yields_until) and not self._is_needed()
 
     def _is_needed(self) -> bool:
         """Return whether reads may be failing for want of this node, because it has lost data and
@@ -315,36 +255,34 @@ class ExchangeSchedule(Service):
     def _runner_for(self, peer: NodeNumber) -> ExchangeRunner:
         return self._remote if self._is_remote(peer) else self.exchanges
 
-    def _wake(self, now: Instant) -> None:
-        self._wakes_at = now
-
     # ---- comparing root hashes with peers (sweeps) ---------------------------------------
 
-    def _sweep(self, number: NodeNumber, peer: _Peer) -> None:
-        if peer.request_id and self._now >= peer.gives_up_at:
-            peer.request_id, peer.lines = 0, {}
-        if peer.request_id or (not peer.left and self._now < peer.next_at):
-            return
-        if not peer.left:
-            self._begin_sweep(number, peer)
-        self._request_roots(number, peer)
+    def _sweep(self, number: NodeNumber, peer: _Peer) -> Steps[None]:
+        while True:
+            yield Sleep(peer.next_at)
+            if self.now >= peer.next_at:
+                self._begin_sweep(number, peer)
+            while roots := self._next_roots(number, peer):
+                responses = yield Ask({number: RootsRequest(0, roots)}, ANSWER_US, durable=True)
+                if isinstance(response := responses.get(number), RootsResponse):
+                    self._on_roots(peer, response)
 
     def _begin_sweep(self, number: NodeNumber, peer: _Peer) -> None:
         """Select the partitions to compare with a peer in the next round, and schedule the round
         after it.
         """
         proofs = self._holdings.proofs
-        self.former.search_if_due(self._now)
+        self.former.search_if_due(self.now)
         if number not in self._partners and not self.former.wanted(number):
             # There is nothing to compare. All such peers share one wake-up.
             interval_us = 1_000 * self._limits.exchange_interval_ms
-            peer.next_at = peer.all_at = Instant(self._now + interval_us - self._now % interval_us)
+            peer.next_at = peer.all_at = Instant(self.now + interval_us - self.now % interval_us)
             return
-        is_for_all = self._now >= peer.all_at
+        is_for_all = self.now >= peer.all_at
         if is_for_all and self._gets_hints(number, peer):
-            peer.all_at, is_for_all = Instant(self._now + _SETTLE_US), False
+            peer.all_at, is_for_all = Instant(self.now + _SETTLE_US), False
         elif is_for_all:
-            peer.all_at = Instant(self._now + 1_000 * self._limits.exchange_interval_ms)
+            peer.all_at = Instant(self.now + 1_000 * self._limits.exchange_interval_ms)
             peer.hints = None
         initiates = is_for_all and self._holdings.number < number
         peer.left.extend(proofs.owned() if initiates else self._wanting())
@@ -355,7 +293,7 @@ class ExchangeSchedule(Service):
             neighbours = [node for node, region in regions.items() if region == regions[own]]
             peer.left.rotate(len(peer.left) * neighbours.index(own) // len(neighbours))
         peer.left.extend(self.former.wanted(number))
-        soon = Instant(self._now + _RETRY_US) if self._in_a_hurry(number) else peer.all_at
+        soon = Instant(self.now + _RETRY_US) if self._in_a_hurry(number) else peer.all_at
         peer.next_at = min(peer.all_at, soon)
 
     def _in_a_hurry(self, number: NodeNumber) -> bool:
@@ -381,7 +319,8 @@ class ExchangeSchedule(Service):
         before, peer.hints = peer.hints, self._hints_for(number)
         return peer.hints > 0 and (before is None or peer.hints < before)
 
-    def _request_roots(self, number: NodeNumber, peer: _Peer) -> None:
+    def _next_roots(self, number: NodeNumber, peer: _Peer) -> tuple[PartitionRoot, ...]:
+        """Begin the comparisons of the next batch of partitions, and return their root hashes."""
         holdings = self._holdings
         lines: list[PartitionRoot] = []
         peer.lines = {}
@@ -402,21 +341,15 @@ class ExchangeSchedule(Service):
             since = holdings.proofs.comparisons.since(partition)
             begun = ExchangeStart(
                 number, view, report, unproven_generation, nothing, drops, root=root, since=since,
-                epoch=holdings.topology().epoch, began_at=self._now,
+                epoch=holdings.topology().epoch, began_at=self.now,
                 fence_generation=holdings.proofs.fences.generation(partition),
             )  # fmt: skip
             peer.lines[partition] = begun
             lines.append(holdings.line(view))
-        if lines:
-            peer.request_id = self._new_id()
-            peer.gives_up_at = Instant(self._now + ANSWER_US)
-            self._out.send(number, RootsRequest(peer.request_id, tuple(lines)), durable=True)
+        return tuple(lines)
 
-    def _on_roots(self, sender: NodeNumber, response: RootsResponse) -> None:
-        peer = self._peers.get(sender)
-        if peer is None or not peer.request_id or peer.request_id != response.id:
-            return
-        lines, peer.request_id, peer.lines = peer.lines, 0, {}
+    def _on_roots(self, peer: _Peer, response: RootsResponse) -> None:
+        lines, peer.lines = peer.lines, {}
         if response.epoch > self._holdings.topology().epoch:
             # The peer has a newer topology, perhaps with another replication factor, so ignore its
             # results. This node will receive that topology next.
@@ -487,21 +420,13 @@ class ExchangeSchedule(Service):
         first = self._predecessor(partition)
         is_second = first != peer and first in self._peers
         return self._is_in_flight(peer, partition) or (
-            is_second and self._sources.waits(partition, self._now)
+            is_second and self._sources.waits(partition, self.now)
         )
 
     def _predecessor(self, partition: Partition) -> NodeNumber:
         return self._holdings.topology().predecessor(partition, self._holdings.number)
 
-    def _on_end(
-        self,
-        begun: ExchangeStart,
-        tally: ExchangeStats,
-        is_complete: bool,
-        now: Instant,
-        out: Outbox,
-    ) -> None:
-        self._now, self._out = now, out
+    def _on_end(self, begun: ExchangeStart, tally: ExchangeStats, is_complete: bool) -> None:
         partition = begun.view.partition
         self.progress.on_end(begun.peer, partition, tally, is_complete=is_complete)
         self._sources.on_end(partition, begun.peer, has_copied_all=tally.has_copied_all)
@@ -510,9 +435,8 @@ class ExchangeSchedule(Service):
         if is_complete:
             self._complete(begun, were_equal=False)
         if tally.copied or (begun.unproven_generation and is_complete):
-            soon = Instant(now + _SOON_US)
-            for peer in self._peers.values():
-                peer.next_at = min(peer.next_at, soon)
+            for number in self._peers:
+                self._hurry(number, self.now + _SOON_US)
 
     def _complete(self, begun: ExchangeStart, *, were_equal: bool) -> None:
         """Finish a comparison after which the records are equal. Each node then merges the other's
@@ -535,9 +459,9 @@ class ExchangeSchedule(Service):
                 return
             is_proven = holdings.proofs.is_proven(view.partition)
             over = TakeOver(begun.roots_id, view.partition, begun.report, is_proven)
-            self._out.send(begun.peer, over, durable=True)
+            self.tick.out.send(begun.peer, over, durable=True)
         self._on_peer_clocks(begun.peer, view, theirs)
-        self.progress.on_complete(begun.peer, view.partition, self._now)
+        self.progress.on_complete(begun.peer, view.partition, self.now)
         holdings.lag.on_complete(begun.peer, view.partition, begun.began_at)
         self._count_towards_proofs(begun)
         holdings.closer.on_complete(begun.peer, view, theirs.paxos)
@@ -563,14 +487,4 @@ class ExchangeSchedule(Service):
             unproven_generation=begun.unproven_generation,
             is_peer_proven=theirs.is_proven,
         ):
-            self._out.proven += (partition,)
-
-    def _earliest(self) -> Instant | None:
-        wakes = [_wakes_at(peer, self._now) for peer in self._peers.values()]
-        return earliest(self.exchanges.next_wake(), self._remote.next_wake(), *wakes)
-
-
-def _wakes_at(peer: _Peer, now: Instant) -> Instant:
-    if peer.request_id:
-        return peer.gives_up_at
-    return now if peer.left else peer.next_at
+            self.tick.out.proven += (partition,)

@@ -1,7 +1,7 @@
 """Streams whole records, in batches (slices), to an owner that has almost none of a partition.
 
 Invariants:
-- A batch is stored in one iteration of the node's main loop, or its exchange is aborted.
+- A batch is stored completely, or its exchange is aborted.
 - The rate stays within `transfer_bytes_per_s`, apart from the batches in flight.
 - A pending replica streams from the owner that it replaces, if that owner responds. Votes (marks
   that a replica accepted a version directly from the coordinator) are stored only on the replica
@@ -10,7 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from kvnode.core.background_messages import KeysResponse
 from kvnode.core.constants import SERVED_US
@@ -114,16 +114,14 @@ class StreamReceiver:
         fitting = max(1, SLICE_BUSY_BYTES // self._record_bytes)
         return min(SLICE, SLICE_BUSY, fitting) if is_busy else SLICE
 
-    def take(self, slice_: KeysResponse, now: Instant) -> Instant | None:
-        """Store a batch of streamed records.
+    def store(self, keys: Sequence[StorageKey], records: Sequence[Encoded]) -> bool:
+        """Store records whose keys this turn has read. Return False if the disk is full."""
+        return all(map(self._store, keys, records))
 
-        Returns the time at which the next batch may be requested, or None if the disk is full.
-        """
+    def on_stored(self, slice_: KeysResponse, now: Instant) -> Instant:
+        """Count a batch that has been stored, and return when the next may be requested."""
         if slice_.is_busy:
             self.yields_until = Instant(now + SERVED_US)
-        for key, record in zip(slice_.keys, slice_.records, strict=False):
-            if not self._store(key, record):
-                return None
         self.records += len(slice_.records)
         size = sum(map(len, slice_.records))
         if size:

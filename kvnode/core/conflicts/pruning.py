@@ -17,6 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import assert_never
 
 import mmh3
@@ -31,7 +32,8 @@ from kvnode.core.background_messages import (
     StateResponse,
 )
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.conflict_log import entry_of
@@ -54,30 +56,26 @@ def digest(record: bytes) -> bytes:
 class Pruner(Service):
     """Handles requests to report a conflicting record, log its losing siblings and remove them."""
 
-    __slots__ = ("_limits", "_replica", "_rows")
-
     job = JobName.SETTLING
     serves = (StateRequest, LogLosers, Prune)
 
-    def __init__(self, registry: Registry, replica: Replica, limits: Limits) -> None:
-        super().__init__(registry)
+    def __init__(self, runner: Runner, replica: Replica, limits: Limits) -> None:
+        super().__init__(runner)
         self._replica = replica
         self._limits = limits
         self._rows = OwnershipEpochs(replica.topology)
 
-    def needs(self, message: Message) -> Needs:
-        """Return the key whose record must be read from the store before the request is handled."""
-        return Needs([message.key] if isinstance(message, StateRequest | LogLosers | Prune) else ())
+    def keys_for(self, request: StateRequest | LogLosers | Prune) -> Sequence[StorageKey]:
+        """Return the key that the request is about."""
+        return (request.key,)
 
-    def on_request(
-        self, sender: NodeNumber, request: StateRequest | LogLosers | Prune, tick: Tick
-    ) -> None:
+    def on_request(self, sender: NodeNumber, request: StateRequest | LogLosers | Prune) -> None:
         """Handle a request to report a key's record, log its losing siblings, or remove them.
 
         The requester acts on the response, so the response is held until the reported state is
         durable.
         """
-        wall_ms, out = tick.wall_ms, tick.out
+        wall_ms, out = self.tick.wall_ms, self.tick.out
         match request:
             case StateRequest():
                 out.send(sender, self._state(request), durable=True)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -20,14 +20,21 @@ from kvnode.core.eviction.leaders import Leaders
 from kvnode.core.eviction.memory import memory_shortage
 from kvnode.core.eviction.recency import Recency
 from kvnode.core.eviction.removal import Remover
-from kvnode.core.eviction.runner import RETRY_US, Runner, Steps
+from kvnode.core.eviction.requests import RETRY_US, Postponed, Requests
 from kvnode.core.eviction.sampling import Candidate, Sample
 from kvnode.core.features import FeatureLevel
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Sleep,
+    Steps,
+    Together,
+    Until,
+)
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.latches.requester import Latches
-from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
+from kvnode.core.messages import NodeNumber
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.live_bytes import KeyspaceBytes
 from kvnode.core.replica.replica import Replica
@@ -41,7 +48,6 @@ WARM_UP_US = 1_000_000
 """For how long after its first contact a process only learns of reads and of healthy peers."""
 _REQUESTS_MAX = 512
 _CLAIMS_MAX = 8_192
-_SCANS_AT_ONCE = 16
 _DEAD_SHARE = 8
 """Dead members are removed once they exceed this fraction of the limit: one eighth."""
 _RECORD_MEMORY = 2 * MEMORY_ENTRY_BYTES
@@ -63,18 +69,14 @@ class _Cache:
     """The state of eviction in one keyspace."""
 
     sample: Sample
+    tasks: TaskGroup[tuple[bytes, str]]
+    """The tasks by the key that they remove, if any, and by their kind."""
     partitions: list[Partition] = field(default_factory=list)
     """The partitions that this node holds, in the order in which it samples them."""
     candidates: deque[Candidate] = field(default_factory=deque)
-    scanners: int = 0
-    samples_at: int = 0
-    """The earliest time for the next sample."""
     claims: dict[StorageKey, int] = field(default_factory=dict)
     """The sizes of the keys whose removal is in flight or postponed. They count as freed."""
-    postponed: dict[StorageKey, int] = field(default_factory=dict)
-    """The times at which claims end."""
-    removing: set[bytes] = field(default_factory=set)
-    """The keys whose dead members, and the cards whose parts, are being removed."""
+    postponed: set[StorageKey] = field(default_factory=set)
     awaited_tally: int = 0
     """If not 0, no live key is evicted until the dead members are counted up to this tally."""
 
@@ -82,37 +84,32 @@ class _Cache:
 class Evictor(Service):
     """Evicts keys while this node exceeds a limit, and at the request of other replicas."""
 
-    __slots__ = (
-        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer", "_leaders",
-        "_limits", "_now", "_recency", "_replica", "_reports_at", "_used_bytes", "_view", "runner",
-    )  # fmt: skip
-
     job = JobName.EVICTION
     serves = (KeysUsed, EvictKeys)
     needs_disk_space = False  # The coordinator refuses the deletes for which there is no space.
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         replica: Replica,
         coordinator: Coordinator,
         latches: Latches,
         limits: Limits,
         used_bytes: Callable[[], int],
     ) -> None:
-        super().__init__(registry)
+        super().__init__(runner)
         self._limits, self._used_bytes = limits, used_bytes
         self._replica, self._coordinator = replica, coordinator
         self._recency = Recency(replica, coordinator)
         self._leaders = Leaders(replica, coordinator)
-        window = min(_REQUESTS_MAX, limits.operations_in_flight // 4 + 1)
-        self.runner = Runner(replica, coordinator, latches, self._new_id, registry.wake, window)
+        self._most = min(_REQUESTS_MAX, limits.operations_in_flight // 4 + 1)
+        self._requests = Requests(runner, replica, coordinator, latches, self._most)
         self._caches: dict[bytes, _Cache] = {}
         self._evictions: Counter[str] = Counter()
         self._view: tuple[int, list[NodeNumber]] = (0, [])
         """The epoch and the healthy members to which the caches were last adapted."""
         self._has_met_peer = False
-        self._now = self._begins_at = self._reports_at = 0
+        self._begins_at = 0
 
     def figures(self, keyspace: Keyspace) -> CacheFigures:
         """Return the counts of a keyspace that has a size limit."""
@@ -121,64 +118,73 @@ class Evictor(Service):
         tombstones = count.tombstones.total if count else 0
         return CacheFigures(usage.hits[name], usage.misses[name], self._evictions[name], tombstones)
 
-    def needs(self, message: Message) -> Needs:
-        """Return the record that a removal is about to examine."""
-        return Needs(self.runner.keys_for(message.id))
+    @property
+    def in_flight(self) -> int:
+        """The number of keys whose eviction has begun and is not postponed."""
+        return sum(len(cache.claims) - len(cache.postponed) for cache in self._caches.values())
 
-    def on_request(self, sender: NodeNumber, request: KeysUsed | EvictKeys, tick: Tick) -> None:
+    def on_request(self, sender: NodeNumber, request: KeysUsed | EvictKeys) -> None:
         """Note the reads that a peer has answered, or start the evictions that it requests."""
         if isinstance(request, KeysUsed):
-            self._recency.note(request.hashes, tick.wall_ms)
+            self._recency.note(request.hashes, self.tick.wall_ms)
         else:
-            self._lead(request.victims, tick)
+            self._lead(request.victims)
 
-    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_up(self, peer: NodeNumber) -> None:
         """Send a peer the reads that it has missed. After the first contact, wait for its own."""
-        self._recency.report_latest(peer, tick)
+        self._recency.report_latest(peer, self.tick)
         if not self._has_met_peer:
-            self._has_met_peer, self._begins_at = True, tick.now + WARM_UP_US
+            self._has_met_peer, self._begins_at = True, self.now + WARM_UP_US
 
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Pass a scan's result to its task."""
-        self.runner.on_result(event.id, event)
+    def run(self) -> Steps[None]:
+        """Report reads, evict, and pass evictions to their leaders."""
+        yield Together([self._report_reads(), self._watch_sizes(), self._notify_leaders()])
 
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
-        """Continue the task whose record has been fetched."""
-        self.runner.on_result(reply.id, reply)
+    def _report_reads(self) -> Steps[None]:
+        while True:
+            yield Until(lambda: self._coordinator.usage.unreported)
+            self._recency.report(self.tick)
+            yield Sleep(self.now + EVICTION_DELAY_US)
 
-    def next_wake(self) -> Instant | None:
-        """Return when a report is due or a wait ends. The node wakes the job after writes."""
-        times = [self._reports_at] if self._coordinator.usage.unreported else []
-        if self._replica.live_bytes.keyspaces:
-            times += (self._begins_at, self.runner.resumes_at())
-        for cache in self._caches.values():
-            times += (cache.samples_at, min(cache.postponed.values(), default=0))
-        return min([Instant(at) for at in times if at > self._now], default=None) if times else None
-
-    def on_time(self, tick: Tick) -> None:
-        """Report reads, continue the tasks, and start as many removals as the excess needs."""
-        self._now = tick.now
-        if self._coordinator.usage.unreported and tick.now >= self._reports_at:
-            self._reports_at = tick.now + EVICTION_DELAY_US
-            self._recency.report(tick)
-        counts = self._replica.live_bytes.keyspaces
-        self.runner.run(tick)
-        if (counts or self._caches) and tick.now >= self._begins_at:
+    def _watch_sizes(self) -> Steps[None]:
+        while True:
+            yield Until(self._has_work)
+            counts, shortage = self._replica.live_bytes.keyspaces, self._memory_shortage()
             self._follow(counts)
-            shortage = self._memory_shortage()
             for name, cache in self._caches.items():
-                counts[name].expire(tick.wall_ms)
+                counts[name].expire(self.tick.wall_ms)
                 self._remove_dead(cache, counts[name])
                 self._evict(cache, counts[name], shortage.get(name, 0))
-            self.runner.run(tick)
-        while self._leaders.unsent:
+            yield Sleep(self.now + EVICTION_DELAY_US)
+
+    def _has_work(self) -> bool:
+        live_bytes = self._replica.live_bytes
+        if not (live_bytes.keyspaces or self._caches) or self.now < self._begins_at:
+            return False
+        if self._view[0] != self._replica.topology.epoch or self._memory_shortage():
+            return True
+        return any(
+            count.live > count.keyspace.max_bytes
+            or count.large_values.unused
+            or self._has_dead(count)
+            for count in live_bytes.caches()
+        )
+
+    def _has_dead(self, count: KeyspaceBytes) -> bool:
+        # On a disk, the cleanup job normally sweeps the members before there are this many.
+        kept = 0 if self._limits.memory_store_bytes else count.keyspace.max_bytes // _DEAD_SHARE
+        return count.dead_members.total > kept
+
+    def _notify_leaders(self) -> Steps[None]:
+        while True:
+            yield Until(lambda: self._leaders.unsent)
             leader, victims = self._leaders.unsent.popitem()
             if leader == self._replica.number:
-                self._lead(victims, tick)
+                self._lead(victims)
             elif self._replica.peer_levels.supports(leader, FeatureLevel.SIZE_LIMITS):
-                tick.out.send(leader, EvictKeys(tuple(victims)))
+                self.tick.out.send(leader, EvictKeys(tuple(victims)))
 
-    def _lead(self, victims: Iterable[Victim], tick: Tick) -> None:
+    def _lead(self, victims: Iterable[Victim]) -> None:
         """Start the requested evictions that are not in flight already."""
         counts = self._replica.live_bytes.keyspaces
         self._follow(counts)
@@ -187,7 +193,6 @@ class Evictor(Service):
             if cache and victim.key not in cache.claims and len(cache.claims) < _CLAIMS_MAX:
                 steps = self._remover(counts[name]).remove_requested(victim)
                 self._start(cache, counts[name], victim.key, victim.size, steps)
-        self.runner.run(tick)
 
     def _follow(self, counts: dict[bytes, KeyspaceBytes]) -> None:
         """Adapt the caches if the topology or the health of a member has changed."""
@@ -201,7 +206,7 @@ class Evictor(Service):
             if count.keyspace.evict is Evict.LRU:
                 is_in_memory = self._limits.memory_store_bytes > 0
                 sample = Sample(count.keyspace.stored, self._recency, takes_expired=is_in_memory)
-                cache = before.get(name) or _Cache(sample)
+                cache = before.get(name) or _Cache(sample, self.new_group())
                 cache.partitions = self._partitions(count.keyspace)
                 cache.candidates.clear()
                 self._caches[name] = cache
@@ -223,14 +228,29 @@ class Evictor(Service):
 
     def _remover(self, count: KeyspaceBytes) -> Remover:
         are_all_up = len(self._view[1]) == len(self._replica.topology.members)
-        shared = self._recency, self._leaders, self._evictions
+        shared = self._requests, self._recency, self._leaders, self._evictions
         return Remover(self._replica, count.keyspace, *shared, are_all_up=are_all_up)
 
     def _start(
         self, cache: _Cache, count: KeyspaceBytes, key: StorageKey, size: int, steps: Steps[None]
     ) -> None:
         cache.claims[key] = size
-        self.runner.start(count.keyspace, steps, partial(self._on_removed, cache, key))
+        cache.tasks.start((key, "evict"), self._claimed(cache, count, key, steps))
+
+    def _claimed(
+        self, cache: _Cache, count: KeyspaceBytes, key: StorageKey, steps: Steps[None]
+    ) -> Steps[None]:
+        """Run an eviction, and end its claim."""
+        try:
+            yield from steps
+        except Postponed as exc:
+            cache.postponed.add(key)
+            yield Sleep(self.now + exc.delay_us)
+            cache.postponed.remove(key)
+            if cache.claims[key] > count.keyspace.max_bytes:
+                count.bulky[key] = cache.claims[key]
+            cache.candidates.clear()  # The key is older than all of these.
+        del cache.claims[key]
 
     def _memory_shortage(self) -> dict[bytes, int]:
         if not self._limits.memory_store_bytes:
@@ -239,35 +259,23 @@ class Evictor(Service):
 
     def _remove_dead(self, cache: _Cache, count: KeyspaceBytes) -> None:
         """Start removing the parts and members that no value needs any more."""
-        remover, most = self._remover(count), self.runner.window
+        remover, large_values = self._remover(count), count.large_values
 
-        def start(name: bytes, steps: Steps[None]) -> None:
-            cache.removing.add(name)
-            self.runner.start(count.keyspace, steps, partial(on_end, name))
+        def remove_parts(key: StorageKey, name: bytes) -> Steps[None]:
+            with suppress(Postponed):
+                yield from remover.remove_parts(key, name)
+                large_values.on_parts_removed(name)
 
-        def on_end(name: bytes, delay_us: int) -> None:
-            cache.removing.remove(name)
-            if not delay_us:
-                count.large_values.on_parts_removed(name)
-
-        for name, value in islice(count.large_values.unused.items(), most):
-            if name not in cache.removing:
-                start(name, remover.remove_parts(value.key, name))
-        # On a disk, the cleanup job normally sweeps the members before there are this many.
-        kept = 0 if self._limits.memory_store_bytes else count.keyspace.max_bytes // _DEAD_SHARE
-        if count.dead_members.total > kept:
-            for key in islice(count.dead_members.keys, most):
-                if key not in cache.removing:
-                    start(key, remover.remove_dead_members(key))
+        for name, value in islice(large_values.unused.items(), self._most):
+            if (name, "parts") not in cache.tasks:
+                cache.tasks.start((name, "parts"), remove_parts(value.key, name))
+        for key in islice(count.dead_members.keys, self._most * self._has_dead(count)):
+            if (key, "members") not in cache.tasks:
+                cache.tasks.start((key, "members"), remover.remove_dead_members(key))
 
     def _evict(self, cache: _Cache, count: KeyspaceBytes, shortage: int) -> None:
         """Start evicting live keys. `shortage` is the memory that the keyspace must give up."""
         limit, dead = count.keyspace.max_bytes, count.dead_members
-        for key in [key for key, until in cache.postponed.items() if until <= self._now]:
-            del cache.postponed[key]
-            if (size := cache.claims.pop(key)) > limit:
-                count.bulky[key] = size
-            cache.candidates.clear()  # The key is older than all of these.
         if count.live <= limit and not shortage:
             cache.awaited_tally = 0
             return
@@ -284,7 +292,7 @@ class Evictor(Service):
         claimed = sum(cache.claims.values()) + overhead * len(cache.claims)
         excess = max(held - dead.total - limit, shortage) - postponed
         excess -= weight * (claimed - postponed)
-        most = min(_CLAIMS_MAX, self.runner.window + len(cache.postponed))
+        most = min(_CLAIMS_MAX, self._most + len(cache.postponed))
         remover = self._remover(count)
         while excess > 0 and (count.bulky or cache.candidates) and len(cache.claims) < most:
             if count.bulky:
@@ -298,28 +306,14 @@ class Evictor(Service):
             if not stays and key not in cache.claims:
                 excess -= weight * (size + overhead)
                 self._start(cache, count, key, size, steps)
-        if excess > 0 and not (cache.candidates or cache.scanners or self._now < cache.samples_at):
-            cache.sample.begin(cache.partitions, self._replica.topology.partition_bits)
-            cache.scanners = _SCANS_AT_ONCE
-            for _ in range(_SCANS_AT_ONCE):
-                on_end = partial(self._on_sampled, cache, count)
-                self.runner.start(count.keyspace, self._scan(cache.sample), on_end)
+        if excess > 0 and not cache.candidates and (b"", "sample") not in cache.tasks:
+            cache.tasks.start((b"", "sample"), self._sample(cache, count))
 
-    def _scan(self, sample: Sample) -> Steps[None]:
-        scan = sample.next_scan()
-        while scan is not None:
-            (result,) = yield [scan]
-            scan = sample.add(scan, result, self._replica.wall_ms)
-
-    def _on_sampled(self, cache: _Cache, count: KeyspaceBytes, delay_us: int) -> None:
-        cache.scanners -= 1
-        if not cache.scanners:
-            cache.sample.add_large(count.large_values.live.values())
-            cache.candidates = cache.sample.end(cache.postponed, count.keyspace.max_bytes)
-            cache.samples_at = self._now + (EVICTION_DELAY_US if cache.candidates else RETRY_US)
-
-    def _on_removed(self, cache: _Cache, key: StorageKey, delay_us: int) -> None:
-        if delay_us:
-            cache.postponed[key] = self._now + delay_us
-        else:
-            del cache.claims[key]
+    def _sample(self, cache: _Cache, count: KeyspaceBytes) -> Steps[None]:
+        """Find new candidates, and evict the first of them at once."""
+        yield from cache.sample.take(self.store, cache.partitions, self._replica)
+        cache.sample.add_large(count.large_values.live.values())
+        cache.candidates = cache.sample.end(cache.postponed, count.keyspace.max_bytes)
+        pause_us = EVICTION_DELAY_US if cache.candidates else RETRY_US
+        self._evict(cache, count, self._memory_shortage().get(count.keyspace.stored.encode(), 0))
+        yield Sleep(self.now + pause_us)

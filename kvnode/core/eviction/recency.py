@@ -14,7 +14,7 @@ from zlib import crc32
 
 from kvnode.core.background_messages import KeysUsed
 from kvnode.core.features import FeatureLevel
-from kvnode.core.jobs.service import Tick
+from kvnode.core.jobs.steps import Tick
 from kvnode.core.keys import StorageKey
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.replica import Replica

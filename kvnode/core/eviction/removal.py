@@ -1,8 +1,8 @@
 """The steps that evict one key, for each kind of value.
 
-A removal is a generator. It yields lists of requests without ids and deadlines, and receives their
-results (kvnode.core.eviction.runner). All writes are ordinary deletes. A removal can be abandoned
-at any step, because the counts of live bytes still show the members or parts that it has left.
+A removal is a generator of steps (kvnode.core.eviction.requests). All writes are ordinary deletes.
+A removal can be abandoned at any step, because the counts of live bytes still show the members or
+parts that it has left.
 
 Invariant: a key is deleted only under its latches, and so never during a Redis command.
 """
@@ -14,23 +14,14 @@ from contextlib import suppress
 from itertools import islice
 
 from kvnode.core.background_messages import Victim
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.eviction.leaders import Leaders
 from kvnode.core.eviction.protection import is_protected
 from kvnode.core.eviction.recency import Recency
-from kvnode.core.eviction.runner import (
-    Latch,
-    LocalRead,
-    Pause,
-    Postponed,
-    QuorumRead,
-    Steps,
-    Unlatch,
-    Write,
-)
+from kvnode.core.eviction.requests import Postponed, Requests, Write
 from kvnode.core.eviction.sampling import Candidate, written_ms
+from kvnode.core.jobs.steps import Steps
 from kvnode.core.keys import StorageKey, called, encode_key, is_plain, members_of
-from kvnode.core.messages import Scan
 from kvnode.core.replica.large_values import large_values_in
 from kvnode.core.replica.record_sizes import value_size
 from kvnode.core.replica.replica import Replica
@@ -71,12 +62,15 @@ def _is_changed(before: Record, current: Record) -> bool:
 class Remover:
     """Creates the removals of one keyspace's keys."""
 
-    __slots__ = ("_are_all_up", "_evictions", "_keyspace", "_leaders", "_recency", "_replica")
+    __slots__ = (
+        "_are_all_up", "_evictions", "_keyspace", "_leaders", "_recency", "_replica", "_requests",
+    )  # fmt: skip
 
     def __init__(
         self,
         replica: Replica,
         keyspace: Keyspace,
+        requests: Requests,
         recency: Recency,
         leaders: Leaders,
         evictions: Counter[str],
@@ -85,12 +79,12 @@ class Remover:
     ) -> None:
         self._are_all_up, self._leaders = are_all_up, leaders
         self._replica, self._keyspace = replica, keyspace
-        self._recency, self._evictions = recency, evictions
+        self._requests, self._recency, self._evictions = requests, recency, evictions
 
     def remove(self, candidate: Candidate) -> Steps[None]:
         """Evict a key, unless it has been used since it was sampled."""
         key = candidate.key
-        (record,) = yield [LocalRead(key)]
+        record = yield from self._requests.local_read(key)
         if is_absence(record, self._replica.wall_ms):
             if has_header(record):
                 yield from self._remove_members(key)
@@ -106,7 +100,7 @@ class Remover:
 
     def remove_oversized(self, key: StorageKey) -> Steps[None]:
         """Evict a value if it exceeds the whole limit."""
-        (record,) = yield [LocalRead(key)]
+        record = yield from self._requests.local_read(key)
         if is_absence(record, self._replica.wall_ms):
             return
         size = len(called(key)) + max(value_size(key, each.value) for each in record.versions)
@@ -115,7 +109,7 @@ class Remover:
 
     def remove_requested(self, victim: Victim) -> Steps[None]:
         """Evict a key as its leader, unless this node has a later write than the requester."""
-        (record,) = yield [LocalRead(victim.key)]
+        record = yield from self._requests.local_read(victim.key)
         if not is_absence(record, 0) and written_ms(record) <= victim.written_ms:
             yield from self._remove_key(victim.key, record)
 
@@ -139,9 +133,9 @@ class Remover:
 
     def _changes(self, key: StorageKey, record: Record, delay_us: int) -> Steps[bool]:
         """Return whether the local record has been written after a delay."""
-        yield [Pause(delay_us)]
-        (current,) = yield [LocalRead(key)]
-        return bool(current.versions != record.versions)
+        yield self._requests.pause(delay_us)
+        current = yield from self._requests.local_read(key)
+        return current.versions != record.versions
 
     def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
         if is_protected(record, self._replica.wall_ms):
@@ -154,28 +148,26 @@ class Remover:
 
     def _delete(self, key: StorageKey, record: Record) -> Steps[None]:
         """Delete a key between two Redis commands, unless one of them has changed its record."""
-        if not is_plain(key):  # Commands use no entries of collections.
+        if is_plain(key):
+            yield from self._requests.latched(
+                self._keyspace, key, self._delete_unchanged(key, record)
+            )
+        else:  # Commands use no entries of collections.
             yield from self._delete_unused(key, record)
-            return
-        yield [Latch(key)]
-        try:
-            (current,) = yield [LocalRead(key)]
-            if _is_changed(record, current):
-                raise Postponed(_POLLS_US[0])
-            yield from self._delete_unused(key, record)
-        except Postponed:
-            yield [Unlatch()]
-            raise
-        yield [Unlatch()]
+
+    def _delete_unchanged(self, key: StorageKey, record: Record) -> Steps[None]:
+        if _is_changed(record, (yield from self._requests.local_read(key))):
+            raise Postponed(_POLLS_US[0])
+        yield from self._delete_unused(key, record)
 
     def _delete_unused(self, key: StorageKey, record: Record) -> Steps[None]:
         write = self._delete_of(key, record)
         if type_of(record).is_convergent:
             # The delete of a CRDT also removes the updates that this replica has missed.
-            (current,) = yield [QuorumRead(key)]
+            current = yield from self._requests.quorum_read(self._keyspace, key)
             if current.versions != record.versions:
                 raise Postponed
-        (result,) = yield [write]
+        (result,) = yield from self._requests.write(self._keyspace, [write])
         # Any Paxos round removes a value that has expired, although the condition then fails.
         must_win = type(write.operation) is Conditional
         must_win = must_win and not is_absence(record, self._replica.wall_ms)
@@ -209,22 +201,22 @@ class Remover:
         if self._leaders.of(key, self._keyspace) == self._replica.number:
             with suppress(Postponed):
                 # This read also repairs a replica that has missed the delete.
-                (record,) = yield [QuorumRead(key)]
+                record = yield from self._requests.quorum_read(self._keyspace, key)
                 if is_absence(record, self._replica.wall_ms):
                     yield from self._remove_members(key)
                 elif has_header(record):
                     yield from self._delete_members(key, record)
-        yield [Pause(_SWEEP_REST_US)]
+        yield self._requests.pause(_SWEEP_REST_US)
 
     def _remove_members(self, key: StorageKey) -> Steps[None]:
         """Delete the members of an absent key. The cleanup job would wait for all nodes."""
-        (record,) = yield [LocalRead(key)]
+        record = yield from self._requests.local_read(key)
         if not (is_absence(record, self._replica.wall_ms) and has_header(record)):
             return
         if COUNTER.state_of(record.versions).ruling_header():
             # The key has only expired or been emptied, so its watermark is not final.
             yield from self._delete(key, record)
-            (record,) = yield [LocalRead(key)]
+            record = yield from self._requests.local_read(key)
         if (yield from self._delete_members(key, record)):
             raise Postponed  # The next add, or the cleanup job, gives the key its type again.
 
@@ -233,9 +225,10 @@ class Remover:
         watermark = COUNTER.state_of(record.versions).full_header().cleared
         (start, end), has_survivors = members_of(key), False
         while True:
-            (page,) = yield [Scan(0, Family.RECORDS, start, end, DELETES_PER_STEP)]
+            page = self._requests.runner.store.scan(Family.RECORDS, start, end, DELETES_PER_STEP)
             deletes = []
-            for name, data in page.pairs or ():
+            for stored, data in page.pairs:
+                name = StorageKey(stored)
                 try:
                     member = decode(name, data)
                 except DamagedRecord:
@@ -245,24 +238,24 @@ class Remover:
                         deletes.append(Write(name, Delete(), member.context, watermark))
                     else:
                         has_survivors = True
-            if deletes:
-                yield deletes
-            if not page.is_cut and is_end(page.pairs or (), DELETES_PER_STEP):
+            yield from self._requests.write(self._keyspace, deletes)
+            if page.next is None:
                 return has_survivors
-            start = page.pairs[-1][0] + b"\x00"
+            start = page.next
 
     # ---- large values --------------------------------------------------------------------
 
     def remove_parts(self, key: StorageKey, name: bytes) -> Steps[None]:
         """Delete the parts of a large value that a key no longer holds. `name` is their card's."""
         is_leader = self._leaders.of(key, self._keyspace) == self._replica.number
-        yield [Pause(PARTS_DELAY_US if is_leader else PARTS_DELAY_US + _LEADER_US)]
-        # A cache must be able to free space while another region is away.
-        level = Consistency.EACH if self._are_all_up else None
-        record, stored = yield [QuorumRead(key, level), QuorumRead(self._key(name))]
+        yield self._requests.pause(PARTS_DELAY_US if is_leader else PARTS_DELAY_US + _LEADER_US)
+        stored = yield from self._requests.quorum_read(self._keyspace, self._key(name))
         card = next(filter(None, (card_of(version.value) for version in stored.versions)), None)
         if card is None:
             return
+        # A cache must be able to free space while another region is away.
+        level = Consistency.EACH if self._are_all_up else None
+        record = yield from self._requests.quorum_read(self._keyspace, key, level)
         if (value := large_values_in(key, record).get(name)) is not None:
             if value.expires_ms > self._replica.wall_ms:
                 return  # Another write has stored the same manifest, or has renewed it.
@@ -270,7 +263,8 @@ class Remover:
             raise Postponed(_POLLS_US[0])
         for keys in (card.parts(name), iter([name])):
             while some := [*islice(keys, DELETES_PER_STEP)]:
-                yield [Write(self._key(key), Delete(), NOTHING_SEEN, self._now()) for key in some]
+                deletes = [Write(self._key(k), Delete(), NOTHING_SEEN, self._now()) for k in some]
+                yield from self._requests.write(self._keyspace, deletes)
 
     def _key(self, key: bytes) -> StorageKey:
         return encode_key(self._keyspace.name, key, generation=self._keyspace.generation)

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.eviction.protection import is_protected, may_be_protected
 from kvnode.core.eviction.recency import Recency
+from kvnode.core.jobs.steps import Sleep, Steps
 from kvnode.core.keys import (
     Partition,
     StorageKey,
@@ -22,9 +24,10 @@ from kvnode.core.keys import (
     partition_bounds,
     sort_part_at,
 )
-from kvnode.core.messages import Scan, Scanned
+from kvnode.core.local_store import LocalStore
 from kvnode.core.replica.large_values import LargeValue
 from kvnode.core.replica.record_sizes import live_size
+from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
@@ -67,35 +70,32 @@ class Sample:
         self.is_partial = False
         """Whether the last sample ended before it had covered all keys."""
 
-    def begin(self, partitions: Sequence[Partition], bits: int) -> None:
-        """Start a sample of these partitions."""
+    def take(
+        self, store: LocalStore, partitions: Sequence[Partition], replica: Replica
+    ) -> Steps[None]:
+        """Read on in these partitions, until the sample is large enough or has covered them."""
+        bits, head = replica.topology.partition_bits, head_of(self._stored)
         whole = [partition_bounds(partition, bits) for partition in partitions]
         ends = {end for _, end in whole}
-        unread = [span for span in self._todo if span[1] in ends]
-        self._todo = deque(dict.fromkeys(unread + whole))
+        self._todo = deque(dict.fromkeys([span for span in self._todo if span[1] in ends] + whole))
+        is_in_key = False  # The size of a typed key must include all its members.
+        while self._todo and (is_in_key or not self._is_large_enough()):
+            if store.is_turn_full:
+                yield Sleep()
+            start, end = self._todo.popleft()
+            page = store.scan(
+                Family.RECORDS, start, end, _SCAN_RECORDS, keyspace=self._stored.encode()
+            )
+            for key, data in page.pairs:
+                if key.startswith(head, 8):
+                    with suppress(DamagedRecord):  # The scrub or a read will have it repaired.
+                        self._examine(StorageKey(key), data, replica.wall_ms)
+            is_in_key = page.next is not None and is_member(page.pairs[-1][0])
+            if page.next is not None:
+                self._todo.appendleft((page.next, end))
 
-    def next_scan(self) -> Scan | None:
-        """Return a scan that the sample needs, without an id, or None if it needs none now."""
-        if not self._todo or len(self._found) >= SAMPLE_KEYS or self._bytes >= _SAMPLE_BYTES:
-            return None
-        start, end = self._todo.popleft()
-        return Scan(0, Family.RECORDS, start, end, _SCAN_RECORDS, keyspace=self._stored.encode())
-
-    def add(self, scan: Scan, result: Scanned, now_ms: int) -> Scan | None:
-        """Add a scan's records, and return the next scan as `next_scan` does."""
-        head, pairs = head_of(self._stored), result.pairs or []
-        for key, data in pairs:
-            if key.startswith(head, 8):
-                try:
-                    self._examine(StorageKey(key), data, now_ms)
-                except DamagedRecord:
-                    continue  # The scrub or a read will have the record repaired.
-        if result.is_cut or not is_end(pairs, scan.limit):
-            last = pairs[-1][0]
-            if is_member(last):  # The size of a typed key must include all its members.
-                return scan._replace(start=last + b"\x00")
-            self._todo.appendleft((last + b"\x00", scan.end))
-        return self.next_scan()
+    def _is_large_enough(self) -> bool:
+        return len(self._found) >= SAMPLE_KEYS or self._bytes >= _SAMPLE_BYTES
 
     def add_large(self, values: Iterable[LargeValue]) -> None:
         """Add large values, whose manifests are too far apart for the scans to find enough."""

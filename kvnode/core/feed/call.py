@@ -21,7 +21,7 @@ from kvnode.core.feed import gaps
 from kvnode.core.feed.copies import CopySearch
 from kvnode.core.feed.cursor import Cursor, Place, encode_cursor
 from kvnode.core.feed.key_reads import KeyReads
-from kvnode.core.feed.local_requests import FEED_SESSION, LocalRequests
+from kvnode.core.feed.local_requests import LocalRequests
 from kvnode.core.feed.page import JournalPage, expiry_time
 from kvnode.core.feed.snapshot import SnapshotPage, scan_request
 from kvnode.core.feed_calls import ChangesRequest, ChangesResult, KeyChange
@@ -29,6 +29,7 @@ from kvnode.core.journal_messages import JournalFilter, JournalRequest, JournalR
 from kvnode.core.key_ranges import keys_of
 from kvnode.core.keys import head_of
 from kvnode.core.messages import ErrorCode, Failure, Instant, NodeNumber, Outbox, Outcome, Status
+from kvnode.core.quorum.internal_requests import INTERNAL
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.ring.quorums import Scope
@@ -284,10 +285,11 @@ class FeedCall:
     def _start_scan(self, cursor: Cursor, at: Moment) -> None:
         scan = scan_request(
             self.request, cursor.snapshot, self._topology, self._scope,
-            number=self._local.expect(self._on_scanned), deadline_us=self._halfway(at),
+            number=self._local.coordinator.internal.expect(self._on_scanned),
+            deadline_us=self._halfway(at),
         )  # fmt: skip
         self._enter(CallPhase.SCAN, self._ends_at)
-        self._local.start_scan(ClientLists(FEED_SESSION, (scan,)))
+        self._local.start_scan(ClientLists(INTERNAL, (scan,)))
 
     def _on_scanned(self, result: ListResult | Failure) -> None:
         self._scanned = result

@@ -68,8 +68,8 @@ class FeedCoordinator:
             self._ready |= {call: None for call in self._calls if call.due_at <= now}
             self.due_at = earliest(*(call.due_at for call in self._calls if call.due_at > now))
         while True:
-            if self.local.pending:
-                self.local.collect(out)
+            if self.local.coordinator.internal.callbacks:
+                self.local.coordinator.end()
             if not self._ready:
                 break
             ready, self._ready = self._ready, {}

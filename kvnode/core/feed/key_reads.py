@@ -17,7 +17,7 @@ import mmh3
 
 from kvnode.core.constants import PAGE_BYTES
 from kvnode.core.feed.cursor import Cursor
-from kvnode.core.feed.local_requests import FEED_SESSION, LocalRequests
+from kvnode.core.feed.local_requests import LocalRequests
 from kvnode.core.feed_calls import ChangeKind, KeyChange
 from kvnode.core.keys import StorageKey, is_cache_lock, is_entry, is_member
 from kvnode.core.messages import (
@@ -31,6 +31,7 @@ from kvnode.core.messages import (
     Outcome,
     PutResult,
 )
+from kvnode.core.quorum.internal_requests import INTERNAL
 from kvnode.core.quorum.strict_read import StrictGet
 from kvnode.core.replica.journal import proposed_expiry, state_fingerprint
 from kvnode.core.ring.quorums import Scope
@@ -95,12 +96,13 @@ class KeyReads:
         keyspace = self._keyspace
         for key, fingerprints in islice(self._unread, count):
             request = ClientGet(
-                self._local.expect(partial(self._on_read, key)), key, keyspace, keyspace.r,
+                self._local.coordinator.internal.expect(partial(self._on_read, key)),
+                key, keyspace, keyspace.r,
                 deadline, NOTHING_SEEN, b"", explain=False, with_header=not is_entry(key),
                 scope=self._scope,
             )  # fmt: skip
             self.in_flight[key] = StrictGet(request, _by_state(fingerprints), self._time_ms)
-        self._local.coordinator.on_strict_gets(FEED_SESSION, self.in_flight.values())
+        self._local.coordinator.on_strict_gets(INTERNAL, self.in_flight.values())
         return bool(self.in_flight)
 
     def _on_read(self, key: StorageKey, result: GetResult | Failure) -> None:
@@ -127,14 +129,14 @@ class KeyReads:
     def _confirm(self, key: StorageKey, state: KeyState) -> None:
         """Read a key again with Paxos, because a quorum can hold a proposal that has failed."""
         local, request = self._local, self.in_flight[key].request
-        number = local.expect(partial(self._on_confirmed, key, state))
+        number = local.coordinator.internal.expect(partial(self._on_confirmed, key, state))
         write = ClientWrite(
             number, key, request.keyspace, request.keyspace.w, request.deadline_us, NOTHING_SEEN,
             write_id=local.replica.actor.to_bytes(8) + number.to_bytes(8),
             timestamp=local.replica.clock.read(local.coordinator.wall_ms()),
             operation=Conditional.of(_GET_LATEST),
         )  # fmt: skip
-        local.coordinator.on_writes(FEED_SESSION, (write,))
+        local.coordinator.on_writes(INTERNAL, (write,))
 
     def _on_confirmed(self, key: StorageKey, state: KeyState, result: PutResult | Failure) -> None:
         if isinstance(result, Failure):

@@ -18,29 +18,34 @@ See Dynamo (SOSP 2007), section 4.6, and docs/internals/hinted-handoff.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
-from dataclasses import dataclass, field
-from typing import Protocol
+from collections.abc import Callable, Sequence, Set
+from dataclasses import dataclass
+from itertools import count
+from typing import Protocol, cast
 
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, Hints, hint_record, owner_bounds, split_hint_key
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Ask,
+    Responses,
+    Sleep,
+    Steps,
+    Until,
+)
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
-    Outbox,
     ReplicaRead,
     ReplicaReadReply,
     ReplicaWrite,
-    ReplicaWriteReply,
-    Scan,
-    Scanned,
     Status,
     WriteKind,
 )
-from kvnode.core.pacing import rests_until
+from kvnode.core.pacing import RateLimit, rests_until
 from kvnode.core.ring.counting import are_met
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
@@ -62,7 +67,7 @@ _SOON_US = 10_000
 """The shortest pause, in microseconds, when the hint rate limit is reached. Shorter pauses would
 cause many small scans, which cost more than the hints in them.
 """
-_NEVER_YET = Instant(0)
+_BURST_US = 50_000
 
 
 class Placement(Protocol):
@@ -93,36 +98,9 @@ class _Walk:
     """Whether this pass found hints whose keys have moved to other owners, or hints that were
     already in flight. Either requires another pass.
     """
-    cursor: bytes = b""
-    """The key in the hint store at which the next scan starts; empty at the start of a pass."""
-    rests_until: Instant = _NEVER_YET
-    scan: int = 0
-    """The id of the outstanding scan, or 0."""
     in_flight: int = 0
-    began: Instant = _NEVER_YET
-    """When the first of the hints in flight was sent; 0 if none is in flight."""
-
-
-@dataclass(slots=True)
-class _Request:
-    """A hint that is being delivered, or an expired hint for which the key's other owners are being
-    asked whether they already have the write.
-    """
-
-    name: bytes
-    walk: _Walk
-    gives_up_at: Instant
-    recipients: Sequence[NodeNumber]
-    record: Record | None = None
-    """The record of an expired hint, or None for an ordinary delivery. An expired hint is dropped
-    once the `quorums` are known to have this record.
-    """
-    quorums: tuple[Quorum, ...] = ()
-    covered_by: list[NodeNumber] = field(default_factory=list)
-    waits_for: list[NodeNumber] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.waits_for = list(self.recipients)
+    is_resting: bool = False
+    """Whether the task waits for its next pass."""
 
 
 class Handoff(Service):
@@ -130,16 +108,11 @@ class Handoff(Service):
     expired hints that are no longer needed.
     """
 
-    __slots__ = (
-        "_hints", "_limits", "_placement", "_requests", "_tokens", "_tokens_at", "_up", "_wakes_at",
-        "_walks", "alarms",
-    )  # fmt: skip
-
     job = JobName.HANDOFF
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         hints: Hints,
         limits: Limits,
         placement: Placement,
@@ -147,19 +120,20 @@ class Handoff(Service):
         number: NodeNumber,
         alarms: list[str],
     ) -> None:
-        super().__init__(registry)
+        super().__init__(runner)
         self._hints = hints
         self._limits = limits
         self._placement = placement
         self._walks: dict[NodeNumber, _Walk] = {}
-        self._requests: dict[int, _Request] = {}
+        self._passes: TaskGroup[NodeNumber] = self.new_group()
+        self._requests: TaskGroup[int] = self.new_group()
+        """A task for each hint that is being delivered, or checked before it is dropped."""
+        self._numbers = count(1)
         self._up: dict[NodeNumber, None] = {number: None}
         """The reachable nodes. This node is included, because it may become an owner of a hinted
         key.
         """
-        self._tokens = 0.0
-        self._tokens_at = Instant(0)
-        self._wakes_at: Instant | None = None
+        self._rate = RateLimit(_BURST_US)
         self.alarms = alarms
         """The list to which messages for the operator are added."""
 
@@ -170,31 +144,22 @@ class Handoff(Service):
         """
         return len(self._requests)
 
-    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_up(self, peer: NodeNumber) -> None:
         """Start delivering hints to a node that has become reachable."""
         self._up[peer] = None
-        for owner, walk in self._walks.items():
-            # A hint that was stored for another owner may have to go to this peer, if its key has
-            # moved.
-            if owner == peer or walk.reroutes:
-                walk.rests_until, walk.cursor = Instant(0), b""
+        # A hint that was stored for another owner may have to go to this peer, if its key has
+        # moved.
+        self._passes.cancel(lambda owner: owner == peer or self._walks[owner].reroutes)
 
-    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+    def on_topology(self, changed: Set[Partition]) -> None:
         """Recheck all hints after a topology change, because their keys may have new owners."""
-        for owner in self._hints.ledgers:
-            walk = self._walks.setdefault(owner, _Walk())
-            walk.reroutes, walk.cursor, walk.rests_until = True, b"", _NEVER_YET
+        for walk in self._walks.values():
+            walk.reroutes = True
+        self._passes.cancel()
 
-    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
-        """Abort the hint deliveries to a peer that has gone down, and keep those hints.
-
-        A delivery with several recipients is aborted even if this peer has already acknowledged it,
-        because the peer may return with an empty disk.
-        """
+    def on_down(self, peer: NodeNumber) -> None:
+        """Stop delivering hints to a peer that has gone down, and keep those hints."""
         self._up.pop(peer, None)
-        for request_id, request in list(self._requests.items()):
-            if peer in request.recipients:
-                self._end(request_id, request)
 
     def hurry(self) -> None:
         """Resume hint delivery to all reachable owners without waiting for the current pause to
@@ -203,185 +168,78 @@ class Handoff(Service):
         The limits on hints in flight and on the delivery rate still apply.
         """
         for owner, walk in self._walks.items():
-            if owner in self._up:
-                walk.rests_until = Instant(0)
-        self._registry.wake()
+            if owner in self._up and walk.is_resting:
+                self._passes.wake(owner)
 
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        return self._wakes_at
+    # ---- passes over one owner's hints -----------------------------------------------------
 
-    def on_time(self, tick: Tick) -> None:
-        """Deliver more hints, as far as the limits on hints in flight and on the rate allow."""
-        now, is_busy = tick.now, tick.is_busy
-        if not self._requests and not self._hints.ledgers:
-            self._wakes_at = None
-            return
-        self._expire(now)
-        walking = [owner for owner, ledger in self._hints.ledgers.items() if ledger.pending]
-        if walking:
-            self._earn(now, is_busy=is_busy)
-        for owner in walking:
-            walk = self._walks.setdefault(owner, _Walk())
-            if walk.began and not walk.in_flight:
-                self._rest(walk, now, is_busy=is_busy)
-            if self._has_capacity(walk, is_busy=is_busy) and now >= walk.rests_until:
-                self._walk_on(owner, walk, now, tick.wall_ms, tick.out, is_busy=is_busy)
-        self._wakes_at = self._earliest(walking, is_busy=is_busy)
+    def run(self) -> Steps[None]:
+        """Keep a task running for each owner that has hints."""
+        while True:
+            yield Until(self._unattended)
+            for owner in self._unattended():
+                self._passes.start(
+                    owner, self._attend(owner, self._walks.setdefault(owner, _Walk()))
+                )
 
-    def needs(self, message: Message) -> Needs:
-        """Return the hints that a scan has found, so that their current contents are read before
-        they are sent.
-        """
-        pairs = message.pairs if isinstance(message, Scanned) else None
-        return Needs(hints=[name for name, _ in pairs or ()])
+    def _unattended(self) -> list[NodeNumber]:
+        ledgers = self._hints.ledgers.items()
+        return [owner for owner, each in ledgers if each.pending and owner not in self._passes]
 
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Send the hints that a scan has found. Their current contents are sent, because a hint may
-        have changed since the scan.
-        """
-        pairs, now = event.pairs, tick.now
-        found = [(n, walk) for n, walk in self._walks.items() if walk.scan == event.id]
-        if not found:
-            return
-        ((owner, walk),) = found
-        walk.scan = 0
-        if not pairs:
-            is_soon = owner in self._up or (walk.reroutes and not walk.needs_another_pass)
-            walk.rests_until = Instant(now + (_REST_US if is_soon else _LONG_REST_US))
-            walk.cursor = b""
-            walk.reroutes, walk.needs_another_pass = walk.needs_another_pass, False
-            return
-        walk.cursor = pairs[-1][0] + b"\x00"
-        for name, _ in pairs:
-            hint = self._hints.current(name)
-            if hint is not None and self._hints.is_sent(name):
-                walk.needs_another_pass = True
-            elif hint is not None:
-                self._send(name, hint, walk, now, tick.wall_ms, tick.out)
-        if walk.in_flight and not walk.began:
-            walk.began = now
+    def _attend(self, owner: NodeNumber, walk: _Walk) -> Steps[None]:
+        while self._hints.ledgers[owner].pending:
+            walk.is_resting, rest_us = False, _REST_US
+            if walk.reroutes or self._may_walk(owner):
+                yield from self._pass(owner, walk)
+                if not (owner in self._up or (walk.reroutes and not walk.needs_another_pass)):
+                    rest_us = _LONG_REST_US
+                walk.reroutes, walk.needs_another_pass = walk.needs_another_pass, False
+            walk.is_resting = True
+            yield Sleep(self.now + rest_us)
 
-    def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
-        """Handle a recipient's acknowledgement or refusal of a hint."""
-        request = self._requests.get(reply.id)
-        if request is None or sender not in request.waits_for:
-            return
-        if reply.status is not Status.DONE:
-            self._end(reply.id, request)
-            return
-        request.waits_for.remove(sender)
-        if not request.waits_for:
-            self._hints.on_delivered(request.name, reply.id)
-            self._end(reply.id, request)
+    def _pass(self, owner: NodeNumber, walk: _Walk) -> Steps[None]:
+        start, end = cast("tuple[bytes | None, bytes]", owner_bounds(owner))
+        while start is not None and (walk.reroutes or self._may_walk(owner)):
+            size = yield from self._await_capacity(walk)
+            page = self.store.scan(Family.HINTS, start, end, size)
+            self._hints.on_scanned(page.pairs)
+            for name, _ in page.pairs:
+                if (hint := self._hints.current(name)) is not None and self._hints.is_sent(name):
+                    walk.needs_another_pass = True
+                elif hint is not None:
+                    self._send(name, hint, walk)
+            start, began = page.next, self.now
+            yield Sleep()
+            if self.tick.is_busy and walk.in_flight:
+                yield Until(lambda: not walk.in_flight)
+                yield Sleep(rests_until(began, self.now))
 
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
-        """Handle an owner's reply to the check whether it already has the write in an expired hint.
+    def _await_capacity(self, walk: _Walk) -> Steps[int]:
+        """Wait until the rate limit and the window allow a batch, and return its size."""
+        window, is_busy = self._limits.hint_window, self.tick.is_busy
+        rate = self._limits.hint_rate * (1 if is_busy else _IDLE_FACTOR)
+        most = min(_SLICE, window // _BUSY_SHARE if is_busy else window, rate * _BURST_US // 10**6)
+        size = max(1, most)
+        if (at := self._rate.reserve(self.now, size, rate)) > self.now:
+            yield Sleep(max(at, self.now + _SOON_US))
+        yield Until(lambda: walk.in_flight + size <= (size if is_busy else window))
+        return size
 
-        The hint is dropped once w owners have the write, including a majority in its region.
-        """
-        request = self._requests.get(reply.id)
-        if request is None or request.record is None or sender not in request.waits_for:
-            return
-        request.waits_for.remove(sender)
-        _, key = split_hint_key(request.name)
-        if reply.status is Status.DONE and _covers(key, reply, request.record):
-            request.covered_by.append(sender)
-        if are_met(request.quorums, request.covered_by):
-            self._hints.give_up(request.name, reply.id)
-            self._end(reply.id, request)
-        elif not request.waits_for:
-            self._end(reply.id, request)
-
-    # ---- internals -----------------------------------------------------------------------
-
-    def _expire(self, now: Instant) -> None:
-        # All requests have the same timeout, so the oldest expires first.
-        while self._requests:
-            number, request = next(iter(self._requests.items()))
-            if now < request.gives_up_at:
-                return
-            self._end(number, request)
-
-    def _earliest(self, walking: Sequence[NodeNumber], *, is_busy: bool) -> Instant | None:
-        walks = [self._walks[owner] for owner in walking]
-        instants = [w.rests_until for w in walks if self._has_capacity(w, is_busy=is_busy)]
-        if self._requests:
-            instants.append(next(iter(self._requests.values())).gives_up_at)
-        return min(instants, default=None)
-
-    def _earn(self, now: Instant, *, is_busy: bool) -> None:
-        rate = self._rate(is_busy=is_busy)
-        earned = (now - self._tokens_at) * rate / 1e6 if self._tokens_at else 0.0
-        self._tokens = min(self._tokens + earned, max(1.0, rate / 20))
-        self._tokens_at = now
-
-    def _rate(self, *, is_busy: bool) -> int:
-        return self._limits.hint_rate * (1 if is_busy else _IDLE_FACTOR)
-
-    def _slice(self, *, is_busy: bool) -> int:
-        """Return how many hints may be sent to one owner at once, apart from the rate limit."""
-        window = self._limits.hint_window
-        return min(_SLICE, max(1, window // _BUSY_SHARE) if is_busy else window)
-
-    def _has_capacity(self, walk: _Walk, *, is_busy: bool) -> bool:
-        """Return whether another batch of hints may be read for this owner.
-
-        When the result is False, a scan or delivery is still outstanding, and its completion
-        triggers the next check.
-        """
-        if walk.scan:
-            return False
-        if is_busy:
-            return not walk.in_flight
-        return walk.in_flight + self._slice(is_busy=False) <= self._limits.hint_window
-
-    def _rest(self, walk: _Walk, now: Instant, *, is_busy: bool) -> None:
-        """Start a pause after a batch of hints has been delivered, if the node is serving
-        clients.
-        """
-        if is_busy:
-            walk.rests_until = max(walk.rests_until, rests_until(walk.began, now))
-        walk.began = _NEVER_YET
-
-    def _walk_on(
-        self,
-        owner: NodeNumber,
-        walk: _Walk,
-        now: Instant,
-        wall_ms: int,
-        out: Outbox,
-        *,
-        is_busy: bool,
-    ) -> None:
-        if not walk.reroutes and not self._may_walk(owner, wall_ms):
-            walk.rests_until = Instant(now + _REST_US)
-            return
-        count = min(self._slice(is_busy=is_busy), int(self._tokens))
-        if count < 1:
-            lacks_us = int((1 - self._tokens) * 1e6 / self._rate(is_busy=is_busy)) + 1
-            walk.rests_until = Instant(now + max(_SOON_US, lacks_us))
-            return
-        self._tokens -= count
-        first, end = owner_bounds(owner)
-        walk.scan = self._new_id()
-        out.scans.append(Scan(walk.scan, Family.HINTS, walk.cursor or first, end, count))
-
-    def _may_walk(self, owner: NodeNumber, wall_ms: int) -> bool:
+    def _may_walk(self, owner: NodeNumber) -> bool:
         """Return whether scanning an owner's hints is useful: the owner is reachable, or some of
         its hints have expired.
         """
         # The oldest hint's creation time is rounded down to a second, so assume the end of that
         # second.
-        oldest_ms = self._hints.ledgers[owner].oldest_ms + 999
-        return owner in self._up or self._is_aged(oldest_ms, wall_ms)
+        ledger = self._hints.ledgers[owner]
+        return ledger.pending > 0 and (owner in self._up or self._is_aged(ledger.oldest_ms + 999))
 
-    def _is_aged(self, created_ms: int, wall_ms: int) -> bool:
-        return wall_ms - created_ms > self._limits.hint_age_ms
+    def _is_aged(self, created_ms: int) -> bool:
+        return self.tick.wall_ms - created_ms > self._limits.hint_age_ms
 
-    def _send(
-        self, name: bytes, hint: Hint, walk: _Walk, now: Instant, wall_ms: int, out: Outbox
-    ) -> None:
+    # ---- one hint --------------------------------------------------------------------------
+
+    def _send(self, name: bytes, hint: Hint, walk: _Walk) -> None:
         owner, key = split_hint_key(name)
         try:
             verify(key, hint.record)
@@ -391,20 +249,15 @@ class Handoff(Service):
             return
         targets = self._addressees(owner, key)
         walk.needs_another_pass |= targets != [owner]
-        deadline = Instant(now + _TIMEOUT_US)
         if all(target in self._up for target in targets):
-            request = _Request(name, walk, deadline, targets)
-            number = self._begin(request)
-            write = ReplicaWrite(
-                number, key, hint_record(key, hint), deadline, WriteKind.HANDOFF, 0
-            )
-            for target in targets:
-                out.send(target, write)
-        elif self._is_aged(hint.created_ms, wall_ms) and not self._placement.is_moving(key):
+            self._start(name, walk, self._deliver(key, hint, targets), self._hints.on_delivered)
+        elif self._is_aged(hint.created_ms) and not self._placement.is_moving(key):
             # An expired hint may be dropped once a write quorum has its record. That is unsafe
             # while the key is moving, because a quorum of the old replicas is not necessarily a
             # quorum of the new ones.
-            self._check_expired(name, hint, walk, deadline, out)
+            self._start(
+                name, walk, self._is_stored_elsewhere(owner, key, hint), self._hints.give_up
+            )
 
     def _addressees(self, owner: NodeNumber, key: StorageKey) -> list[NodeNumber]:
         """Return the nodes that must receive a hint that was stored for `owner`."""
@@ -413,37 +266,52 @@ class Handoff(Service):
             return [next((node for node in owners if node in self._up), owner)]
         return [owner] if owner in owners else list(owners)
 
-    def _check_expired(
-        self, name: bytes, hint: Hint, walk: _Walk, deadline: Instant, out: Outbox
+    def _start(
+        self, name: bytes, walk: _Walk, steps: Steps[bool], remove: Callable[[bytes, int], None]
     ) -> None:
-        owner, key = split_hint_key(name)
+        """Start a task that removes a hint if `steps` returns True and the hint is unchanged."""
+
+        def attempt() -> Steps[None]:
+            if (yield from steps):
+                remove(name, number)
+            walk.in_flight -= 1
+            self._hints.forget_sent(name, number)
+
+        walk.in_flight += 1
+        self._hints.note_sent(name, number := next(self._numbers))
+        self._requests.start(number, attempt())
+
+    def _deliver(self, key: StorageKey, hint: Hint, targets: Sequence[NodeNumber]) -> Steps[bool]:
+        """Send a hint, and return whether all its recipients have acknowledged it."""
+        deadline = Instant(self.now + _TIMEOUT_US)
+        write = ReplicaWrite(0, key, hint_record(key, hint), deadline, WriteKind.HANDOFF, 0)
+        replies = yield Ask(dict.fromkeys(targets, write), _TIMEOUT_US, _has_refusal)
+        return len(replies) == len(targets) and not _has_refusal(replies)
+
+    def _is_stored_elsewhere(self, owner: NodeNumber, key: StorageKey, hint: Hint) -> Steps[bool]:
+        """Return whether w other owners have a hint's write, including a majority in its region."""
         others = [
             node for node in self._placement.owners_of(key) if node in self._up and node != owner
         ]
         quorums = (Quorum(tuple(others), hint.w), *self._placement.regional_holders(key, owner))
         if not are_met(quorums, others):
-            return
+            return False
         record = decode(key, hint.record)
-        number = self._begin(_Request(name, walk, deadline, others, record, quorums))
-        for node in others:
-            out.send(node, ReplicaRead(number, key, deadline, b""))
 
-    def _begin(self, request: _Request) -> int:
-        number = self._new_id()
-        self._requests[number] = request
-        request.walk.in_flight += 1
-        self._hints.note_sent(request.name, number)
-        return number
+        def is_covered(replies: Responses) -> bool:
+            return are_met(quorums, [n for n, one in replies.items() if _covers(key, one, record)])
 
-    def _end(self, number: int, request: _Request) -> None:
-        del self._requests[number]
-        request.walk.in_flight -= 1
-        self._hints.forget_sent(request.name, number)
+        read = ReplicaRead(0, key, Instant(self.now + _TIMEOUT_US), b"")
+        return is_covered((yield Ask(dict.fromkeys(others, read), _TIMEOUT_US, is_covered)))
+
+
+def _has_refusal(replies: Responses) -> bool:
+    return any(reply.status is not Status.DONE for reply in replies.values())
 
 
 def _covers(key: StorageKey, reply: ReplicaReadReply, record: Record) -> bool:
     """Return whether an owner has already seen every version in a hint's record."""
-    if not reply.record:
+    if reply.status is not Status.DONE or not reply.record:
         return False
     try:
         context = decode(key, reply.record).context

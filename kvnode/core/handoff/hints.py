@@ -214,7 +214,7 @@ class Hints:
         self.ledgers: dict[NodeNumber, HintLedger] = {}
         self._sent: dict[bytes, _Sent] = {}
         self.is_active = False
-        """Whether the latest iteration of the main loop fetched hints, or a delivery is in flight.
+        """Whether the latest iteration of the main loop fetched hints, or any hints are stored.
         While this is False, an iteration that fetches no hints need not call `begin`.
         """
 
@@ -226,6 +226,7 @@ class Hints:
             except UnreadableHint:
                 continue
             self._enter(key, len(value), hint.created_ms)
+        self.is_active = self._bytes > 0
 
     def begin(
         self,
@@ -242,7 +243,7 @@ class Hints:
         self._unreadable = unreadable
         self._batch = batch
         self._wall_ms = wall_ms
-        self.is_active = bool(found or unreadable or self._sent)
+        self.is_active = bool(found or unreadable or self._bytes)
 
     @property
     def bytes_max(self) -> int:
@@ -307,6 +308,10 @@ class Hints:
         self._sent.pop(name, None)
         self._batch.put(Family.HINTS, name, value)
         return encoded
+
+    def on_scanned(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
+        """Treat the hints that a scan has just returned as fetched."""
+        self._found.update(pairs)
 
     def current(self, name: bytes) -> Hint | None:
         """Return the current state of a fetched hint, or None if it is gone or unreadable."""

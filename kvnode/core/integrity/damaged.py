@@ -1,4 +1,4 @@
-"""Coordinates the scrub, the recovery of damaged records and the resolution of disputes.
+"""Recovers damaged records, and resolves disputes, from the records of the other owners.
 
 A dispute means that replicas hold different payloads for the same version.
 
@@ -12,97 +12,114 @@ replaces a valid record.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
-from kvnode.core.integrity.disputes import Disputes
-from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule
-from kvnode.core.integrity.scrub import Scrub
+from kvnode.core.constants import DAMAGED_KEYS_MAX, DISPUTED_KEYS_MAX
+from kvnode.core.integrity.disputes import corrections, records_in
+from kvnode.core.integrity.recovery import Recovered, RecoveryRule, recovered
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Ask,
+    Fetch,
+    Responses,
+    Sleep,
+    Steps,
+)
+from kvnode.core.jobs.window import Window
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
+from kvnode.core.messages import (
+    Instant,
+    NodeNumber,
+    ReplicaRead,
+    ReplicaWrite,
+    WriteKind,
+)
 from kvnode.core.replica.record_store import UnreadableRecord
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica
 from kvnode.core.ring.counting import sources_to_catch_up
-from kvnode.core.settings import Limits
-from kvnode.core.timer_wheel import earliest
-from kvnode.core.versions.dvvset import Record
+
+TIMEOUT_US = 2_000_000
+"""How long to wait for the owners' responses, in microseconds."""
+REST_US = 5_000_000
+"""Microseconds to wait before the owners are queried again for the same key."""
+_WINDOW = 16
+"""The most keys whose records are being requested at the same time."""
 
 
 class Integrity(Service):
-    """Runs one node's integrity tasks: the scrub, the recovery of damaged records, and the
-    resolution of differing payloads for one version (disputes).
-    """
-
-    __slots__ = ("_now", "_replica", "disputes", "on_scrubbed", "recovery", "scrub")
+    """Has a task for each key that is damaged or disputed, which retries until it has succeeded."""
 
     job = JobName.SCRUBBING
     needs_disk_space = False
 
-    def __init__(self, registry: Registry, replica: Replica, limits: Limits) -> None:
-        super().__init__(registry)
+    def __init__(self, runner: Runner, replica: Replica) -> None:
+        super().__init__(runner)
         self._replica = replica
-        self._now = Instant(0)
-        self.disputes = Disputes(self._owners_of, self._new_id)
-        self.recovery = RecordRecovery(self._rule_of, self._replace, self._new_id)
-        self.scrub = Scrub(self._on_damaged, self._new_id, bytes_per_s=limits.scrub_bytes_per_s)
-        self.on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]], Tick], None] | None = None
-        """Receives the valid records that the scrub has read, unless the disk is full."""
+        self._window = Window(lambda: _WINDOW)
+        self.damaged: TaskGroup[StorageKey] = self.new_group()
+        self.disputed: TaskGroup[StorageKey] = self.new_group()
+        self.recovered = self.settled = 0
+        """The numbers of records replaced and of disputes resolved since the process started."""
 
-    def next_wake(self) -> Instant | None:
-        """Return when the next timer is due, or None if nothing is scheduled."""
-        return earliest(
-            self.scrub.next_wake(), self.recovery.next_wake(), self.disputes.next_wake()
-        )
-
-    def needs(self, message: Message) -> Needs:
-        """If the message is a reply for the recovery of a damaged record, return that record's key,
-        so that the record is fetched before the reply is handled.
-        """
-        key = self.recovery.key_of(message.id)
-        return Needs(() if key is None else [key])
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Verify a batch of data that the scrub has read."""
-        self._now = tick.now
-        before = len(tick.out.scrubbed)
-        self.scrub.on_scanned(event.id, event.pairs, tick.now, tick.out)
-        if self.on_scrubbed is not None and tick.has_disk_space:
-            self.on_scrubbed(tick.out.scrubbed[before:], tick)
-
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
-        """Handle an owner's copy of a record that is damaged here, or for which replicas hold
-        different payloads under one version id.
-        """
-        self.recovery.on_read_reply(sender, reply, tick.now)
-        self.disputes.on_read_reply(sender, reply, tick.now, tick.out)
-
-    def on_time(self, tick: Tick) -> None:
-        """Queue the keys for which this node has just found a damaged record, or different payloads
-        under one version id (a dispute). Then run the scrub, recovery and dispute work that is due.
-        """
-        self._now = now = tick.now
-        out = tick.out
-        for key in self._replica.damaged:
+    def on_found(self, damaged: Iterable[StorageKey], disputed: Iterable[StorageKey]) -> None:
+        """Take up the keys that reads and writes have found damaged or disputed."""
+        for key in damaged:
             self._take_up(key)
-        for key in self._replica.disputed:
-            self.disputes.on_dispute(key, now)
-        self.scrub.on_time(now, out)
-        self.recovery.on_time(now, out)
-        self.disputes.on_time(now, out)
+        for key in disputed:
+            if key not in self.disputed and len(self.disputed) < DISPUTED_KEYS_MAX:
+                self.disputed.start(key, self._resolve(key))
 
-    def _on_damaged(self, key: StorageKey, why: str) -> None:
-        if self._replica.is_dropped(key):
-            return
-        self._replica.alarms.append(f"the scrub found a damaged record: {why}")
-        self._take_up(key)
+    def on_scrub_damage(self, key: StorageKey, why: str) -> None:
+        """Take up a key that the scrub has found damaged."""
+        if not self._replica.is_dropped(key):
+            self._replica.alarms.append(f"the scrub found a damaged record: {why}")
+            self._take_up(key)
 
     def _take_up(self, key: StorageKey) -> None:
         rule = self._rule_of(key)
         if rule is not None and not rule.others:
             return  # No other replica exists to recover from. The next put replaces the record.
-        if self.recovery.on_damage(key, self._now):
+        if key not in self.damaged and len(self.damaged) < DAMAGED_KEYS_MAX:
             self._replica.note_lost(key)
+            self.damaged.start(key, self._recover(key))
+
+    def _recover(self, key: StorageKey) -> Steps[None]:
+        is_retry = False
+        while (rule := self._rule_of(key)) is not None:
+            decide = partial(recovered, key, rule, is_retry=is_retry)
+            if found := decide((yield from self._window.run(self._read(key, rule.others, decide)))):
+                yield Fetch([key])
+                self._replace(key, found)
+                return
+            is_retry = True
+            yield Sleep(self.now + REST_US)
+
+    def _resolve(self, key: StorageKey) -> Steps[None]:
+        while owners := self._owners_of(key):
+            held = records_in(key, (yield from self._window.run(self._read(key, owners))))
+            if len(held) == len(owners):
+                deadline = Instant(self.now + TIMEOUT_US)
+                writes = {
+                    node: ReplicaWrite(0, key, record, deadline, WriteKind.OVERRULE, 0)
+                    for node, record in corrections(key, held).items()
+                }
+                self.settled += bool(writes)
+                yield Ask(writes, TIMEOUT_US)
+                return
+            yield Sleep(self.now + REST_US)
+
+    def _read(
+        self,
+        key: StorageKey,
+        nodes: Sequence[NodeNumber],
+        is_enough: Callable[[Responses], object] | None = None,
+    ) -> Steps[Responses]:
+        read = ReplicaRead(0, key, Instant(self.now + TIMEOUT_US), b"")
+        replies: Responses = yield Ask(dict.fromkeys(nodes, read), TIMEOUT_US, is_enough)
+        return replies
 
     def _owners_of(self, key: StorageKey) -> tuple[NodeNumber, ...]:
         """Return the n owners of a key, or nothing if this node is not one of them."""
@@ -135,15 +152,16 @@ class Integrity(Service):
             sources_to_catch_up(topology, keyspace, owners, self._replica.number),
         )
 
-    def _replace(self, key: StorageKey, state: Record, is_complete: bool) -> None:
+    def _replace(self, key: StorageKey, found: Recovered) -> None:
         replica = self._replica
-        if not is_complete and replica.is_damaged(key):
+        self.recovered += 1
+        if not found.is_complete and replica.is_damaged(key):
             replica.alarms.append(
                 "a damaged record was replaced by what too few other replicas could read of its "
                 "key, so a write may be lost"
             )
             replica.mark_unproven([replica.trees.partition_of(key)])
         try:
-            replica.replace_damaged(key, state)
+            replica.replace_damaged(key, found.record)
         except (RecordLimitExceeded, UnreadableRecord) as exc:
             replica.alarms.append(f"cannot replace a damaged record: {exc}")

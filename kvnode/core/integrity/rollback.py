@@ -25,27 +25,34 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from contextlib import suppress
+from functools import partial
 
-from kvnode.core.batch import Family, is_end
-from kvnode.core.integrity.inquiry import TIMEOUT_US
+from kvnode.core.batch import Family
+from kvnode.core.integrity.damaged import TIMEOUT_US
 from kvnode.core.integrity.scrub import SLICE_KEYS_MAX
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Ask,
+    Fetch,
+    Responses,
+    Sleep,
+    Steps,
+    Together,
+    Until,
+)
 from kvnode.core.keys import Partition, StorageKey, keyspace_of, partition_bounds
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
     ReplicaRead,
-    ReplicaReadReply,
-    Scan,
-    Scanned,
     Status,
 )
-from kvnode.core.pacing import rests_until
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.context import widen_watermark
-from kvnode.core.versions.dvvset import EMPTY, Context, is_same_state
+from kvnode.core.versions.dvvset import EMPTY, Context, Record, is_same_state
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode, has_typed_version, verify
 
@@ -53,168 +60,88 @@ UNCHECKED = b"unchecked"
 """The key in Family.META that exists from a start on a damaged store until the check has ended."""
 
 
-@dataclass(slots=True)
-class _Query:
-    """The read of one unchecked record from the key's other replicas."""
-
-    key: StorageKey
-    data: bytes
-    awaited: list[NodeNumber]
-    may_keep: bool
-    """Whether the record is kept once the awaited replicas have responded."""
-
-
-@dataclass(slots=True)
-class _Step:
-    """The check of one batch of a partition's records."""
-
-    partition: Partition
-    scan_id: int
-    began: Instant
-    queries: dict[int, _Query] = field(default_factory=dict)
-    resume_at: bytes | None = None
-    """The first key of the next batch, or None if this batch ends the partition."""
-    is_blocked: bool = False
-    """Whether a record could not be checked, so that the batch must be repeated."""
+def _replacement(key: StorageKey, data: bytes, replies: Responses) -> Record | None:
+    """Return a replica's record that includes or supersedes an unchecked one, or None."""
+    for reply in replies.values():
+        with suppress(DamagedRecord):
+            theirs = decode(key, reply.record) if reply.record else EMPTY
+            is_included = reply.record and is_same_state(sync(theirs, decode(key, data)), theirs)
+            if reply.covers or is_included:
+                return theirs
+    return None
 
 
-def _includes(query: _Query, reply: ReplicaReadReply) -> bool:
-    """Return whether merging an unchecked record into a replica's record would change nothing."""
-    if not reply.record:
-        return False
+def _is_crdt(key: StorageKey, data: bytes) -> bool:
     try:
-        theirs = decode(query.key, reply.record)
+        verify(key, data)
     except DamagedRecord:
-        return False
-    return is_same_state(sync(theirs, decode(query.key, query.data)), theirs)
+        return False  # The record is never served, and its recovery does not merge it.
+    return has_typed_version(data)
 
 
 class RollbackCheck(Service):
     """Checks this node's unchecked records against the other replicas, one batch at a time."""
 
-    __slots__ = ("_due_at", "_is_healthy", "_replica", "_retry_at", "_step")
-
     job = JobName.TREE_REBUILD
 
     def __init__(
-        self, registry: Registry, replica: Replica, is_healthy: Callable[[NodeNumber], bool]
+        self, runner: Runner, replica: Replica, is_healthy: Callable[[NodeNumber], bool]
     ) -> None:
-        super().__init__(registry)
+        super().__init__(runner)
         self._replica = replica
         self._is_healthy = is_healthy
-        self._step: _Step | None = None
-        self._due_at = Instant(0)
-        """When the step in progress times out, or else when the next one may begin."""
-        self._retry_at: dict[Partition, Instant] = {}
-        """When to continue with each partition whose last step was blocked."""
+        self._retry_at: dict[Partition, int] = {}
+        """When to continue with each partition whose last batch could not be checked."""
 
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None if no record is unchecked."""
-        unchecked = self._replica.unchecked
-        if not unchecked:
-            return None
-        if self._step is not None:
-            return self._due_at
-        return max(self._due_at, self._retry_at.get(next(iter(unchecked)), self._due_at))
-
-    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_up(self, peer: NodeNumber) -> None:
         """Retry the blocked partitions at once, because they may have waited for this peer."""
-        self._retry_at.clear()
+        if self._retry_at:
+            self._retry_at.clear()
+            self.wake()
 
-    def on_time(self, tick: Tick) -> None:
-        """End a step that has timed out, or request the next batch of records."""
-        if not self._replica.unchecked or tick.now < (self.next_wake() or 0):
-            return
-        if self._step is not None:
-            self._step.is_blocked = True
-            self._end(self._step, tick)
-            return
-        partition, place = next(iter(self._replica.unchecked.items()))
-        start, end = partition_bounds(partition, self._replica.topology.partition_bits)
-        self._step = step = _Step(partition, self._new_id(), tick.now)
-        self._due_at = Instant(tick.now + TIMEOUT_US)
-        scan = Scan(step.scan_id, Family.RECORDS, max(start, place), end, SLICE_KEYS_MAX)
-        tick.out.scans.append(scan)
+    def run(self) -> Steps[None]:
+        """Check the partitions in turn, until none is left."""
+        unchecked = self._replica.unchecked
+        while True:
+            yield Until(lambda: unchecked)
+            partition, place = next(iter(unchecked.items()))
+            if self.now < self._retry_at.get(partition, 0):
+                yield Sleep(self._retry_at[partition])
+                continue
+            began = self.now
+            start, end = partition_bounds(partition, self._replica.topology.partition_bits)
+            page = self.store.scan(Family.RECORDS, max(start, place), end, SLICE_KEYS_MAX)
+            records = [(StorageKey(name), data) for name, data in page.pairs]
+            checks = [self._check(partition, *each) for each in records if _is_crdt(*each)]
+            if not all((yield Together(checks))):
+                # The partition goes to the end of the queue, so that it does not hold up others.
+                unchecked[partition] = unchecked.pop(partition)
+                self._retry_at[partition] = began + TIMEOUT_US
+            elif page.next is not None:
+                unchecked[partition] = page.next
+            else:
+                del unchecked[partition]
+                if not unchecked:
+                    self._replica.batch.delete(Family.META, UNCHECKED)
+            yield from self.rest(began)
 
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Read the CRDT records of a batch from the other replicas."""
-        step = self._step
-        if step is None or event.id != step.scan_id or event.pairs is None:
-            return  # A batch that could not be read times out.
-        self._due_at = Instant(tick.now + TIMEOUT_US)
-        if not is_end(event.pairs, SLICE_KEYS_MAX):
-            step.resume_at = event.pairs[-1][0] + b"\x00"
-        for name, data in event.pairs:
-            key = StorageKey(name)
-            try:
-                verify(key, data)
-                if has_typed_version(data):
-                    self._query(step, key, data, tick)
-            except DamagedRecord:
-                continue  # The record is never served, and its recovery does not merge it.
-        if not step.queries:
-            self._end(step, tick)
-
-    def needs(self, message: Message) -> Needs:
-        """Return the record that a replica's reply may replace."""
-        query = self._step and self._step.queries.get(message.id)
-        return Needs([query.key] if query else ())
-
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
-        """Replace or keep an unchecked record, once the replies decide which."""
-        step = self._step
-        query = step and step.queries.get(reply.id)
-        if step is None or not query or sender not in query.awaited:
-            return
-        query.awaited.remove(sender)
-        if reply.covers or _includes(query, reply):
-            step.is_blocked |= not (tick.has_disk_space and self._replace(query, reply))
-        else:
-            query.may_keep |= reply.status is Status.DONE
-            if query.awaited:
-                return
-            step.is_blocked |= not query.may_keep
-        del step.queries[reply.id]
-        if not step.queries:
-            self._end(step, tick)
-
-    def _query(self, step: _Step, key: StorageKey, data: bytes, tick: Tick) -> None:
+    def _check(self, partition: Partition, key: StorageKey, data: bytes) -> Steps[bool]:
+        """Replace or keep an unchecked record. Return False if that cannot be decided yet."""
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
-        owners = topology.current_replicas(step.partition, keyspace.n) if keyspace else ()
+        owners = topology.current_replicas(partition, keyspace.n) if keyspace else ()
         others = [node for node in owners if node != self._replica.number]
         asked = [*filter(self._is_healthy, others)]
-        if not asked:
-            step.is_blocked |= bool(others)
-            return
         dots = frozenset(version.dot for version in decode(key, data).versions)
-        read = ReplicaRead(
-            self._new_id(), key, self._due_at, widen_watermark(b"", Context({}, dots))
+        watermark = widen_watermark(b"", Context({}, dots))
+        read = ReplicaRead(0, key, Instant(self.now + TIMEOUT_US), watermark)
+        replacement = partial(_replacement, key, data)
+        replies = yield Ask(
+            dict.fromkeys(asked, read), TIMEOUT_US, lambda some: replacement(some) is not None
         )
-        step.queries[read.id] = _Query(key, data, asked, may_keep=asked == others)
-        for node in asked:
-            tick.out.send(node, read)
-
-    def _replace(self, query: _Query, reply: ReplicaReadReply) -> bool:
-        """Store a replica's record in place of the local one. Return False if that must wait."""
-        try:
-            theirs = decode(query.key, reply.record) if reply.record else EMPTY
-        except DamagedRecord:
+        if (theirs := replacement(replies)) is not None:
+            yield Fetch([key])
+            return self._replica.replace_unchecked(key, data, theirs)
+        if len(replies) < len(asked) or any(each.covers for each in replies.values()):
             return False
-        return self._replica.replace_unchecked(query.key, query.data, theirs)
-
-    def _end(self, step: _Step, tick: Tick) -> None:
-        unchecked, now = self._replica.unchecked, tick.now
-        self._step = None
-        self._due_at = rests_until(step.began, now) if tick.is_busy else now
-        self._retry_at.pop(step.partition, None)
-        if step.is_blocked:
-            # The partition goes to the end of the queue, so that it does not hold up the others.
-            unchecked[step.partition] = unchecked.pop(step.partition)
-            self._retry_at[step.partition] = Instant(step.began + TIMEOUT_US)
-        elif step.resume_at is not None:
-            unchecked[step.partition] = step.resume_at
-        else:
-            del unchecked[step.partition]
-            if not unchecked and tick.has_disk_space:
-                self._replica.batch.delete(Family.META, UNCHECKED)
+        return asked == others or any(each.status is Status.DONE for each in replies.values())

@@ -6,7 +6,7 @@ also verifies each record's own checksums, which catch data that was already wro
 was written. If a batch cannot be read at all, the runtime rebuilds the store.
 
 Invariants:
-- One batch (slice) of about `SLICE_BYTES` is in flight at a time, so the scrub never holds up the
+- One batch (slice) of about `SLICE_BYTES` is read at a time, so the scrub never holds up the
   node's main loop for long.
 - The read rate stays within its limit over any few seconds.
 - A pass starts at least `PASS_US` after the start of the previous one.
@@ -14,12 +14,14 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from kvnode.core.batch import Family, is_end
-from kvnode.core.jobs.service import NewId
+from kvnode.core.batch import Family
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import Sleep, Steps
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import Instant, Outbox, Scan
 from kvnode.core.versions.record import DamagedRecord, verify
 
 SLICE_BYTES = 128 << 10
@@ -38,96 +40,55 @@ microseconds.
 """
 _FAMILIES = (Family.RECORDS, *(family for family in Family if family is not Family.RECORDS))
 _FIRST_SLICE = 16
-_NOT_YET = Instant(0)
-"""A placeholder for the scrub's timestamps until `on_time` is first called."""
-_TIMEOUT_US = 10_000_000
-"""Microseconds after which an unanswered scan of the store is requested again."""
 
 
-class Scrub:
+class Scrub(Service):
     """Reads the whole store in the background, at a limited rate, to verify its checksums."""
 
-    __slots__ = (
-        "_began_at", "_due_at", "_family", "_limit", "_new_id", "_on_damage", "_per_s", "_place",
-        "_scan", "found", "passes", "verified",
-    )  # fmt: skip
+    job = JobName.SCRUBBING
+    needs_disk_space = False
 
     def __init__(
-        self, on_damage: Callable[[StorageKey, str], None], new_id: NewId, *, bytes_per_s: int
+        self, runner: Runner, on_damage: Callable[[StorageKey, str], None], *, bytes_per_s: int
     ) -> None:
         """`on_damage` receives each damaged key and the reason. A rate of 0 disables the scrub."""
-        self._on_damage = on_damage
-        self._per_s = bytes_per_s
-        self._family = 0
-        self._place = b""
-        self._limit = _FIRST_SLICE
-        self._new_id = new_id
-        self._scan = 0
-        self._due_at = self._began_at = _NOT_YET
+        super().__init__(runner)
+        self._on_damage, self._per_s = on_damage, bytes_per_s
+        self.on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]]], None] = lambda _: None
+        """Receives the valid records that the scrub has read, unless the disk is full."""
+        self.progress = 0.0
+        """The fraction of the records that the current pass has checked, by its token."""
         self.passes = 0
         """The number of times that the scrub has read the whole store."""
         self.verified = 0
         """The number of records verified in all passes."""
         self.found = 0
 
-    @property
-    def progress(self) -> float:
-        """The fraction of the records that the current scrub has checked, estimated from its
-        position on the token ring.
-        """
-        if self._family:
-            return 1.0
-        return int.from_bytes(self._place[:8].ljust(8, b"\x00")) / (1 << 64)
+    def run(self) -> Steps[None]:
+        """Read all column families, the records first, again and again."""
+        yield Sleep(self.now + FIRST_US)
+        while self._per_s:
+            began = self.now
+            for family in _FAMILIES:
+                yield from self._read(family)
+            self.passes, self.progress = self.passes + 1, 0.0
+            yield Sleep(began + PASS_US)
 
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next. The result is None if the scrub is disabled,
-        and also before the first call of `on_time`, which the node must therefore make at startup.
-        """
-        return self._due_at if self._per_s and self._due_at != _NOT_YET else None
-
-    def on_time(self, now: Instant, out: Outbox) -> None:
-        """Request the next batch of stored data to verify, if the rate limit allows it."""
-        if self._due_at == _NOT_YET:
-            self._due_at = Instant(now + FIRST_US)
-        if not self._per_s or now < self._due_at:
-            return
-        if not self._place and not self._family:
-            self._began_at = now
-        self._scan = self._new_id()
-        self._due_at = Instant(now + _TIMEOUT_US)
-        family = _FAMILIES[self._family]
-        out.scans.append(Scan(self._scan, family, self._place, None, self._limit))
-
-    def on_scanned(
-        self, number: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant, out: Outbox
-    ) -> None:
-        """Verify a batch of stored data, and report its valid records in `out.scrubbed`.
-
-        `pairs` is None if the batch could not be read.
-        """
-        if number != self._scan:
-            return  # This is the late result of a scan that has already timed out.
-        self._scan = 0
-        if pairs is None:
-            # The read failed. It is retried after the timeout, unless the node restarts to rebuild
-            # its store.
-            return
-        size = sum(len(key) + len(data) for key, data in pairs)
-        if not self._family:
-            out.scrubbed += self._verify(pairs)
-        is_over = is_end(pairs, self._limit)
-        if pairs:
-            self._limit = min(SLICE_KEYS_MAX, max(1, SLICE_BYTES * len(pairs) // size))
-        self._due_at = Instant(now + 1 + 1_000_000 * size // self._per_s)
-        self._place = b"" if is_over else pairs[-1][0] + b"\x00"
-        if is_over:
-            self._end_family()
-
-    def _end_family(self) -> None:
-        self._family = (self._family + 1) % len(_FAMILIES)
-        if not self._family:
-            self.passes += 1
-            self._due_at = max(self._due_at, Instant(self._began_at + PASS_US))
+    def _read(self, family: Family) -> Steps[None]:
+        start: bytes | None = b""
+        limit = _FIRST_SLICE
+        while start is not None:
+            page = self.store.scan(family, start, None, limit)
+            start, size = page.next, sum(len(key) + len(data) for key, data in page.pairs)
+            if family is Family.RECORDS:
+                self.tick.out.scrubbed += (valid := self._verify(page.pairs))
+                if self.tick.has_disk_space:
+                    self.on_scrubbed(valid)
+                token = (start or b"\xff" * 8)[:8].ljust(8, b"\x00")
+                self.progress = int.from_bytes(token) / (1 << 64)
+            if size:
+                limit = min(SLICE_KEYS_MAX, max(1, SLICE_BYTES * len(page.pairs) // size))
+            yield Sleep(self.now + 1 + 1_000_000 * size // self._per_s)
 
     def _verify(self, pairs: list[tuple[bytes, bytes]]) -> tuple[tuple[StorageKey, bytes], ...]:
         """Report the damaged records, and return the valid ones."""

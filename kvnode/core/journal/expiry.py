@@ -9,10 +9,17 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
-from kvnode.core.messages import Instant, Scan, Scanned
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Sleep,
+    Steps,
+    Until,
+    for_each_record,
+)
+from kvnode.core.keys import StorageKey
 from kvnode.core.replica.journal_format import key_of_timer, timer_key
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 
@@ -24,60 +31,40 @@ _INTERVAL_US = 1_000_000
 class ExpiryScan(Service):
     """Once a second, replaces the timers that have become due with journal entries."""
 
-    __slots__ = ("_due_at", "_replica", "_unread")
-
     job = JobName.FEED
 
-    def __init__(self, registry: Registry, replica: Replica) -> None:
-        super().__init__(registry)
+    def __init__(self, runner: Runner, replica: Replica) -> None:
+        super().__init__(runner)
         self._replica = replica
-        self._due_at = Instant(0)
-        self._unread: list[bytes] = []
-        """The keyspaces that the running scan has not finished. It is reading the last one."""
 
-    def next_wake(self) -> Instant | None:
-        """Return when the next scan begins."""
-        return self._due_at if self._replica.journal.keyspaces and not self._unread else None
-
-    def on_time(self, tick: Tick) -> None:
-        """Begin a scan if one is due."""
+    def run(self) -> Steps[None]:
+        """Advance the journal's time, and handle the timers up to it."""
         journal = self._replica.journal
-        if not journal.keyspaces or self._unread or tick.now < self._due_at:
-            return
-        self._due_at = Instant(tick.now + _INTERVAL_US)
-        if tick.is_time_sure:
-            journal.advance_time(tick.wall_ms)
-            self._unread = [*journal.keyspaces]
-            self._read(tick)
+        while True:
+            yield Until(lambda: journal.keyspaces)
+            next_at = self.now + _INTERVAL_US
+            if self.tick.is_time_sure:
+                journal.advance_time(self.tick.wall_ms)
+                yield Sleep()  # The timers that this turn has set are stored at its end.
+                for name in [*journal.keyspaces]:
+                    yield from self._handle_timers(name)
+                journal.scanned_until = journal.expired_until
+            yield Sleep(next_at)
 
-    def needs(self, message: Message) -> Needs:
-        """Return the records whose timers are due."""
-        pairs = message.pairs if isinstance(message, Scanned) else None
-        return Needs([key_of_timer(name) for name, _ in pairs or ()])
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Journal the records of some due timers, and read the next timers."""
-        replica, journal = self._replica, self._replica.journal
-        if event.pairs is None or not tick.has_disk_space:
-            self._unread = []  # The next scan covers this one's time too.
-            return
-        for name, _ in event.pairs:
-            replica.batch.delete(Family.META, name)
-            # The repair of an unreadable record is journaled like any other change.
-            with suppress(UnreadableRecord):
-                if data := replica.held(key := key_of_timer(name)):
-                    journal.add_if_expired(key, data)
-        if event.is_cut or not is_end(event.pairs, TIMER_BATCH):
-            self._read(tick, event.pairs[-1][0] + b"\x00")
-            return
-        self._unread.pop()
-        if self._unread:
-            self._read(tick)
-        else:
-            journal.scanned_until = journal.expired_until
-
-    def _read(self, tick: Tick, start: bytes = b"") -> None:
-        journal, keyspace = self._replica.journal, self._unread[-1]
-        start = start or timer_key(keyspace, journal.scanned_until + 1)
+    def _handle_timers(self, keyspace: bytes) -> Steps[None]:
+        journal = self._replica.journal
+        start: bytes | None = timer_key(keyspace, journal.scanned_until + 1)
         end = timer_key(keyspace, journal.expired_until + 1)
-        tick.out.scans.append(Scan(self._new_id(), Family.META, start, end, TIMER_BATCH))
+        while start is not None:
+            page = self.store.scan(Family.META, start, end, TIMER_BATCH)
+            keys = {name: key_of_timer(name) for name, _ in page.pairs}
+            yield from for_each_record(keys, self._fire)
+            start = page.next
+
+    def _fire(self, timer: bytes, key: StorageKey) -> None:
+        replica = self._replica
+        replica.batch.delete(Family.META, timer)
+        # The repair of an unreadable record is journaled like any other change.
+        with suppress(UnreadableRecord):
+            if data := replica.held(key):
+                replica.journal.add_if_expired(key, data)

@@ -18,18 +18,24 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Set
 from typing import NamedTuple
 
-from kvnode.core.background_messages import BackgroundResponse
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.features import FeatureLevel
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Ask,
+    Sleep,
+    Steps,
+)
 from kvnode.core.journal.responder import DECODED_BYTES, READ_BLOCKS
 from kvnode.core.journal_messages import JournalCopy, JournalResponse, JournalSource
 from kvnode.core.keys import Partition
-from kvnode.core.messages import Instant, NodeNumber, Scan, Scanned, Status
+from kvnode.core.messages import NodeNumber, Status
 from kvnode.core.replica.journal import KeyspaceJournal
 from kvnode.core.replica.journal_format import block_key, blocks_after, copy_name, last_position
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.member_status import has_left_partitions
 
 _HEIRS = 2
 """With two copies, the loss of one heir is the loss of only one journal."""
@@ -49,22 +55,8 @@ class _Part(NamedTuple):
     end: int
 
 
-class _Request(NamedTuple):
-    """A scan for a part's next blocks, and after the last one the request that carries them."""
-
-    id: int
-    part: _Part
-    blocks: list[tuple[int, bytes]]
-    """The blocks that have been read, each with its last position."""
-
-
 class JournalHandoff(Service):
     """Sends this node's journals when it leaves, and stores those of other departing nodes."""
-
-    __slots__ = (
-        "_copied", "_due_at", "_failures", "_is_healthy", "_is_leaving", "_replica",
-        "_request",
-    )  # fmt: skip
 
     job = JobName.FEED
     serves = (JournalCopy,)
@@ -72,105 +64,68 @@ class JournalHandoff(Service):
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         replica: Replica,
         is_healthy: Callable[[NodeNumber], bool],
     ) -> None:
-        super().__init__(registry)
+        super().__init__(runner)
         self._replica, self._is_healthy = replica, is_healthy
-        self._is_leaving = False
         self._copied: dict[tuple[NodeNumber, JournalSource], int] = {}
         """The position up to which an heir has stored a journal."""
         self._failures = Counter[NodeNumber]()
-        self._request: _Request | None = None
-        self._due_at = Instant(0)
-        self._check_leaving()
+        self._is_leaving = self._has_left_partitions()
 
     @property
     def keeps_any(self) -> bool:
         """Whether this departing node has entries that an heir lacks."""
         return next(self._parts(), None) is not None
 
-    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+    def on_topology(self, changed: Set[Partition]) -> None:
         """Start or stop the handoff. Costs O(partitions) on a departing member."""
-        self._check_leaving()
+        if self._is_leaving != self._has_left_partitions():
+            self._is_leaving, self._copied = not self._is_leaving, {}
+            self._failures.clear()
+            self.restart()
 
-    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_down(self, peer: NodeNumber) -> None:
         """Forget what a peer has stored, because it may return without it."""
         self._copied = {each: end for each, end in self._copied.items() if each[0] != peer}
 
-    def _check_leaving(self) -> None:
-        topology, number = self._replica.topology, self._replica.number
-        member = topology.by_number(number)
-        is_leaving = member is not None and not member.stays and not topology.partitions_of(number)
-        if is_leaving != self._is_leaving:
-            self._is_leaving, self._copied, self._request = is_leaving, {}, None
-            self._failures.clear()
+    def _has_left_partitions(self) -> bool:
+        return has_left_partitions(self._replica.topology, self._replica.number)
 
     # ---- the departing node --------------------------------------------------------------
 
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next."""
-        return self._due_at if self._is_leaving and self._replica.journal.keyspaces else None
+    def run(self) -> Steps[None]:
+        """Send the heirs the entries that they lack, for as long as this node is leaving."""
+        while self._is_leaving:
+            part = next(self._parts(), None)
+            if part is None or not (yield from self._send(part)):
+                yield Sleep(self.now + _RETRY_US)
 
-    def on_time(self, tick: Tick) -> None:
-        """Time out the request in flight, or read the next blocks that an heir lacks."""
-        if not self._is_leaving or tick.now < self._due_at:
-            return
-        if self._request is not None:
-            self._fail(self._request, tick.now)
-        elif (part := next(self._parts(), None)) is None:
-            self._due_at = Instant(tick.now + _RETRY_US)
-        else:
-            self._scan(part, [], tick)
-
-    def _scan(self, part: _Part, blocks: list[tuple[int, bytes]], tick: Tick) -> None:
-        self._request = _Request(self._new_id(), part, blocks)
-        self._due_at = Instant(tick.now + _RESPONSE_US)
-        start, end = blocks_after(part.keyspace.name, blocks[-1][0] if blocks else part.after)
-        tick.out.scans.append(Scan(self._request.id, Family.META, start, end, READ_BLOCKS))
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Send the blocks that were read to their heir, or read on if the scan was cut short."""
-        if (request := self._request) is None or request.id != event.id:
-            return
-        heir, source, keyspace, after, reached = request.part
-        if event.pairs is None or self._replica.journal.find(keyspace.name) is not keyspace:
-            self._fail(request, tick.now)
-            return
-        blocks, is_all = request.blocks, not event.is_cut and is_end(event.pairs, READ_BLOCKS)
-        size = sum(len(block) for _, block in blocks)
-        for name, block in event.pairs:
-            if size >= DECODED_BYTES or len(blocks) >= READ_BLOCKS:
-                is_all = False
-                break
-            blocks.append((last_position(name), block))
-            size += len(block)
-        if not is_all and size < DECODED_BYTES and len(blocks) < READ_BLOCKS:
-            self._scan(request.part, blocks, tick)
-            return
-        after = max(after, keyspace.trimmed)  # Blocks may have been trimmed during the scans.
-        reached = max(blocks[-1][0] if blocks else 0, reached if is_all else 0)
-        kept = tuple(each for each in blocks if each[0] > after)
-        copy = JournalCopy(event.id, source, after, max(after, reached), kept)
-        tick.out.send(heir, copy, durable=True)  # A crash must not reuse these positions.
-
-    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
-        """Record how far an heir has stored a journal."""
-        if (request := self._request) is None or request.id != response.id:
-            return
-        if isinstance(response, JournalResponse) and response.status is Status.DONE:
-            self._copied[sender, request.part.source] = response.end
-            self._request, self._due_at = None, tick.now
-            del self._failures[sender]
-        else:
-            if isinstance(response, JournalResponse) and response.status is Status.REFUSED_INVALID:
-                self._copied.pop((sender, request.part.source), None)
-            self._fail(request, tick.now)
-
-    def _fail(self, request: _Request, now: Instant) -> None:
-        self._request, self._due_at = None, Instant(now + _RETRY_US)
-        self._failures[request.part.heir] += 1
+    def _send(self, part: _Part) -> Steps[bool]:
+        """Send an heir the next blocks of a journal, and return whether it has stored them."""
+        heir, source, keyspace, after, end = part
+        page = self.store.scan(Family.META, *blocks_after(keyspace.name, after), READ_BLOCKS)
+        blocks, size = list[tuple[int, bytes]](), 0
+        for name, block in page.pairs:
+            if size < DECODED_BYTES:
+                blocks.append((last_position(name), block))
+                size += len(block)
+        is_all = page.is_last and len(blocks) == len(page.pairs)
+        reached = max(after, blocks[-1][0] if blocks else 0, end if is_all else 0)
+        copy = JournalCopy(0, source, after, reached, tuple(blocks))
+        # The copy waits for a sync, because a crash must not reuse these positions.
+        response = (yield Ask({heir: copy}, _RESPONSE_US, durable=True)).get(heir)
+        status = response.status if isinstance(response, JournalResponse) else None
+        if status is Status.DONE:
+            self._copied[heir, source] = response.end
+            del self._failures[heir]
+            return True
+        if status is Status.REFUSED_INVALID:
+            self._copied.pop((heir, source), None)
+        self._failures[heir] += 1
+        return False
 
     def _parts(self) -> Iterator[_Part]:
         journal = self._replica.journal
@@ -198,9 +153,9 @@ class JournalHandoff(Service):
 
     # ---- the heirs -----------------------------------------------------------------------
 
-    def on_request(self, sender: NodeNumber, request: JournalCopy, tick: Tick) -> None:
+    def on_request(self, sender: NodeNumber, request: JournalCopy) -> None:
         """Store a part of a departing member's journal, and confirm it once it is durable."""
-        tick.out.send(sender, self._store(request), durable=True)
+        self.tick.out.send(sender, self._store(request), durable=True)
 
     def _store(self, request: JournalCopy) -> JournalResponse:
         replica, journal = self._replica, self._replica.journal

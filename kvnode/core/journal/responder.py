@@ -13,9 +13,10 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.steps import without_waiting
 from kvnode.core.journal.subscriptions import Subscriptions, is_in_shard
 from kvnode.core.journal_messages import (
     JournalEntry,
@@ -24,11 +25,10 @@ from kvnode.core.journal_messages import (
     JournalSource,
 )
 from kvnode.core.keys import keyspace_of_head
-from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned, Status
+from kvnode.core.messages import Instant, NodeNumber, Outbox, Status
 from kvnode.core.replica.journal import KeyspaceJournal
 from kvnode.core.replica.journal_format import blocks_after, decode_block, last_position
 from kvnode.core.replica.replica import Replica
-from kvnode.core.request_ids import CLIENT_SCAN_TAG
 
 READ_BLOCKS = 512
 """The most blocks that one request reads. The consumer continues with another request."""
@@ -38,35 +38,27 @@ READS_MAX = 4_096
 """The most requests that may wait for the store. Further ones are refused."""
 
 
-class _JournalRead(NamedTuple):
-    """A request that waits for the store, and the journal as it was when the request arrived."""
-
-    sender: NodeNumber
-    request: JournalRequest
-    keyspace: KeyspaceJournal
-    response: JournalResponse
-    """The response without entries. Its `reached` is the position after which to read."""
-    turn: int
-    """The turn that must be durable before the response leaves."""
-
-
 class JournalResponder:
     """Reads the journal for the coordinators of change feed calls, and wakes those that wait."""
 
-    __slots__ = ("_replica", "has_met_peer", "reads", "subscriptions")
+    __slots__ = ("_reads", "_replica", "_runner", "has_met_peer", "subscriptions")
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(self, replica: Replica, runner: Runner) -> None:
+        self._replica, self._runner = replica, runner
         self.has_met_peer = False
         self.subscriptions = Subscriptions()
-        self.reads: dict[int, _JournalRead] = {}
-        """The requests that wait for the store, by the ids of their scans."""
+        self._reads: TaskGroup[object] = TaskGroup(runner)
 
-    def on_request(
-        self, sender: NodeNumber, request: JournalRequest, now: Instant, out: Outbox
-    ) -> None:
-        """Respond to a request, after a scan of the store if the keyspace has newer entries."""
-        journal = self._replica.journal
+    def on_request(self, sender: NodeNumber, request: JournalRequest, out: Outbox) -> None:
+        """Respond to a request, in the first turn that has time for a scan."""
+        if len(self._reads) >= READS_MAX:
+            refusal = JournalResponse(request.id, Status.REFUSED_LOAD, member=request.member)
+            out.send(sender, refusal)
+        else:
+            self._reads.start(object(), without_waiting(self._respond, sender, request))
+
+    def _respond(self, sender: NodeNumber, request: JournalRequest) -> None:
+        journal, now, out = self._replica.journal, self._runner.tick.now, self._runner.tick.out
         name, member = keyspace_of_head(request.filter.head), request.member
         source = JournalSource(member, request.journal_id, name)
         keyspace = journal.copy_of(source) if member else journal.keyspaces.get(name)
@@ -83,35 +75,30 @@ class JournalResponder:
         )
         is_known = request.journal_id == journal_id and request.after <= end
         after = max(request.after if is_known else 0, keyspace.trimmed)
+        entries, reached = self._read(request, keyspace, after)
         response = JournalResponse(
-            request.id, Status.DONE, journal_id, keyspace.trimmed, end, journal.expired_until, (),
-            after if after < keyspace.last else end, will_wake, member,
+            request.id, Status.DONE, journal_id, keyspace.trimmed, end, journal.expired_until,
+            tuple(entries), end if reached is None else reached, will_wake, member,
         )  # fmt: skip
         turn = self._replica.turn if journal.pending else journal.written_turn
-        if after >= keyspace.last or not request.limit:
-            out.send(sender, response, durable=turn > self._replica.synced_turn)
-            return
-        scan_id = self._replica.request_ids.next(CLIENT_SCAN_TAG)
-        self.reads[scan_id] = _JournalRead(sender, request, keyspace, response, turn)
-        start, _ = blocks_after(keyspace.name, after)
-        stop, _ = blocks_after(keyspace.name, keyspace.last)
-        out.scans.append(Scan(scan_id, Family.META, start, stop, READ_BLOCKS))
-
-    def on_scanned(self, event: Scanned, out: Outbox) -> None:
-        """Respond to the request for which these blocks were read."""
-        sender, request, keyspace, response, turn = self.reads.pop(event.id)
-        is_current = self._replica.journal.find(keyspace.name) is keyspace
-        if event.pairs is None or not is_current:
-            out.send(sender, JournalResponse(request.id, Status.ABSTAINED, member=request.member))
-            return
-        # Blocks may have been trimmed between the request and the scan.
-        trimmed = min(keyspace.trimmed, response.end)
-        entries, reached = self._select(request, event.pairs, max(response.reached, trimmed))
-        is_all_read = not event.pairs or reached >= last_position(event.pairs[-1][0])
-        if is_all_read and not event.is_cut and is_end(event.pairs, READ_BLOCKS):
-            reached = response.end
-        response = response._replace(trimmed=trimmed, entries=tuple(entries), reached=reached)
         out.send(sender, response, durable=turn > self._replica.synced_turn)
+
+    def _read(
+        self, request: JournalRequest, keyspace: KeyspaceJournal, after: int
+    ) -> tuple[list[JournalEntry], int | None]:
+        """Return the entries after a position, and the last position examined or None for all."""
+        if after >= keyspace.last:
+            return [], None
+        if not request.limit:
+            return [], after
+        page = self._runner.store.scan(
+            Family.META, *blocks_after(keyspace.name, after), READ_BLOCKS
+        )
+        if not page.pairs:
+            return [], None
+        entries, reached = self._select(request, page.pairs, after)
+        is_all_read = page.is_last and reached >= last_position(page.pairs[-1][0])
+        return entries, None if is_all_read else reached
 
     def wake(self, now: Instant, out: Outbox) -> None:
         """Wake the nodes that wait for any of the entries which this turn adds."""
@@ -122,7 +109,7 @@ class JournalResponder:
         is_alone = not self.has_met_peer and len(self._replica.topology.members) > 1
         if is_alone or not self._replica.journal.origin.is_confirmed:
             return Status.UNPROVEN
-        return Status.REFUSED_LOAD if len(self.reads) >= READS_MAX else None
+        return None
 
     def _select(
         self, request: JournalRequest, blocks: Sequence[tuple[bytes, bytes]], after: int

@@ -42,6 +42,7 @@ from kvnode.core.quorum.direct import DirectReader
 from kvnode.core.quorum.explain import answer
 from kvnode.core.quorum.forward_op import ForwardOp
 from kvnode.core.quorum.hedging import Hedging
+from kvnode.core.quorum.internal_requests import INTERNAL
 from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
 from kvnode.core.quorum.optimistic_read import OptimisticRead, may_be_optimistic
 from kvnode.core.quorum.read import ReadOp, Then
@@ -78,7 +79,7 @@ class Coordinator:
 
     __slots__ = (
         "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_quorums", "_replica",
-        "_writes", "conditional", "direct", "usage",
+        "_writes", "conditional", "direct", "internal", "usage",
     )  # fmt: skip
 
     def __init__(
@@ -96,7 +97,7 @@ class Coordinator:
         self._limits = limits
         self._cluster_key = cluster_key
         self._ops = Operations(replica, first_id=first_id)
-        read = partial(self._start_read, 0)
+        read = partial(self._start_read, INTERNAL)
         self.conditional = KeyProposer(
             self._ops, replica, acceptor, limits,
             cluster_key=cluster_key, enable=enable_conditional, restart=self.on_writes,
@@ -109,7 +110,7 @@ class Coordinator:
         self._own_reads: list[ReplicaRead] = []
         self._quorums: tuple[Topology, _QuorumCache] = replica.topology, {}
         """The quorums of strict reads in one topology, by partition, generation and scope."""
-        self.usage = self._ops.usage
+        self.usage, self.internal = self._ops.usage, self._ops.internal
         self.direct = DirectReader(self._ops, replica, cluster_key)
 
     @property
@@ -215,8 +216,8 @@ class Coordinator:
         ops.out, ops.now, ops.wall_ms = out, now, wall_ms
 
     def end(self) -> None:
-        """Finish an iteration of the node's loop: run due timers, and serve reads of the local
-        replica.
+        """Finish an iteration of the node's loop: run due timers, serve reads of the local replica,
+        and start and answer the node's own requests.
         """
         ops, writes = self._ops, self._writes
         for op_id in ops.wheel.take_due(ops.now):
@@ -227,12 +228,20 @@ class Coordinator:
                 writes.replication.on_wake(op)
             elif op is not None:
                 writes.forwards.on_wake(op_id, op)
-        while self._own_reads:
-            requests, self._own_reads = self._own_reads, []
-            for request in requests:
-                self._serve_own_read(request)
-        if self.conditional.queues.ready or self.conditional.queues.rounds:
-            self.conditional.run()
+        internal, queues = self.internal, self.conditional.queues
+        while True:
+            if internal.writes:
+                started, internal.writes = internal.writes, []
+                writes.start(INTERNAL, started)
+            while self._own_reads:
+                requests, self._own_reads = self._own_reads, []
+                for request in requests:
+                    self._serve_own_read(request)
+            if queues.ready or queues.rounds:
+                self.conditional.run()
+            if not internal.results:
+                return
+            internal.deliver()
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due."""
@@ -286,7 +295,7 @@ class Coordinator:
 
     def read_record(self, request: ClientGet, then: Then) -> None:
         """Start a quorum read for a background job, which receives the merged record."""
-        self._start_read(0, request, then)
+        self._start_read(INTERNAL, request, then)
 
     def _start_read(
         self, origin: int, request: ClientGet, then: Then | None, remote: Sequence[NodeNumber] = ()
@@ -490,7 +499,7 @@ class Coordinator:
             result := op.result(reply, self._cluster_key, op.request.at_ms or ops.wall_ms)
         ) is not None:
             del ops.table[op.id]
-            ops.out.answer(SessionId(op.origin), result)
+            ops.answer(op.origin, result)
             if op.request.keyspace.max_bytes:
                 self._note_read(op, result)
         else:

@@ -29,6 +29,7 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.quorum.forward_op import ForwardOp
+from kvnode.core.quorum.internal_requests import INTERNAL, InternalRequests
 from kvnode.core.quorum.optimistic_read import OptimisticRead
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.replies import UNREACHED
@@ -91,9 +92,9 @@ class Operations:
     """The operations in flight on one node."""
 
     __slots__ = (
-        "_next_id", "_ownership", "_read_routes", "_replica", "_routes", "clock_is_off", "now",
-        "out", "reachable", "slow_peers", "stragglers", "suspects", "table", "usage",
-        "wall_ms", "wheel", "wrong_clocks",
+        "_next_id", "_ownership", "_read_routes", "_replica", "_routes", "clock_is_off",
+        "internal", "now", "out", "reachable", "slow_peers", "stragglers", "suspects", "table",
+        "usage", "wall_ms", "wheel", "wrong_clocks",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, *, first_id: int) -> None:
@@ -105,6 +106,7 @@ class Operations:
         self.table: dict[int, InFlight] = {}
         """The operations by id. A batch of writes is listed under the id of each write."""
         self.usage = Usage()
+        self.internal = InternalRequests()
         self.wheel = TimerWheel()
         self.out = Outbox()
         self.now = Instant(0)
@@ -205,7 +207,9 @@ class Operations:
         if type(result) is Failure:
             down = [reply.node for reply in result.replies if reply.answer == UNREACHED]
             result = result._replace(message=self.naming_down(result.message, down))
-        if origin >= 0:
+        if origin == INTERNAL:
+            self.internal.results.append(result)
+        elif origin > 0:
             self.out.answer(SessionId(origin), result)
         else:
             assert not isinstance(result, GetResult | DigestResult)  # Only writes are forwarded.
@@ -213,7 +217,9 @@ class Operations:
 
     def answer_writes(self, origin: int, results: Iterable[PutResult]) -> None:
         """Send the results of successful writes to a client's session, or to node `-origin`."""
-        if origin >= 0:
+        if origin == INTERNAL:
+            self.internal.results.extend(results)
+        elif origin > 0:
             self.out.clients.setdefault(origin, []).extend(results)  # type: ignore[arg-type]
         else:
             self.out.peers.setdefault(-origin, []).extend(results)

@@ -10,11 +10,10 @@ from collections import Counter
 
 from kvnode.core.keys import StorageKey, is_entry, is_member, is_part
 from kvnode.core.messages import ClientGet
+from kvnode.core.quorum.internal_requests import INTERNAL
 from kvnode.core.ring.topology import Evict, Keyspace
 from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 
-OWN_SESSIONS = 1 << 62
-"""Sessions from this number on, and session 0, belong to the node itself and not to a client."""
 _UNREPORTED_MAX = 16_384
 """The most keys that wait to be reported. Reads of further keys do not count as use."""
 
@@ -32,7 +31,7 @@ class Usage:
 
     def on_read(self, session: int, get: ClientGet, *, is_hit: bool) -> None:
         """Note a read's result. A typed key or a large value is one hit, whatever it holds."""
-        if not 0 < session < OWN_SESSIONS or is_member(get.key):
+        if session == INTERNAL or is_member(get.key):
             return
         if not is_part(get.key):
             (self.hits if is_hit else self.misses)[get.keyspace.name] += 1
@@ -50,5 +49,5 @@ class Usage:
     def on_use(self, session: int, key: StorageKey, keyspace: Keyspace) -> None:
         """Note a use of a key that may leave the timestamp of its value unchanged."""
         has_capacity = len(self.unreported) < _UNREPORTED_MAX
-        if keyspace.evict is Evict.LRU and session < OWN_SESSIONS and has_capacity:
+        if keyspace.evict is Evict.LRU and session != INTERNAL and has_capacity:
             self.unreported[key] = keyspace.copies

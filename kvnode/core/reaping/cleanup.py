@@ -22,16 +22,25 @@ cleaned state that a replica has missed. See docs/internals/anti-entropy.md.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence, Set
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from functools import partial
 
-from kvnode.core.background_messages import BackgroundResponse, RootsRequest, RootsResponse
-from kvnode.core.batch import Family, is_end
+from kvnode.core.background_messages import RootsRequest, RootsResponse
+from kvnode.core.batch import Family
 from kvnode.core.features import FeatureLevel
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Ask,
+    Fetch,
+    Responses,
+    Sleep,
+    Steps,
+    Together,
+    Until,
+    for_each_record,
+)
 from kvnode.core.keys import Partition, StorageKey, is_member, keyspace_of, sort_part_at
 from kvnode.core.messages import (
     Instant,
@@ -39,15 +48,13 @@ from kvnode.core.messages import (
     ReplicaRead,
     ReplicaReadReply,
     ReplicaWrite,
-    Scan,
-    Scanned,
     Status,
     WriteKind,
 )
-from kvnode.core.pacing import rests_until
 from kvnode.core.reaping.typed_work import TypedWork
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import CLEANUP, due_at, due_time, key_at, queued
+from kvnode.core.request_ids import job_tag
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record, with_versions, without_version
 from kvnode.core.versions.merge import sync
@@ -87,53 +94,14 @@ def members_without_cleanup(replica: Replica) -> list[str]:
     return replica.peer_levels.lacking(FeatureLevel.CLEANUP, members, unknown=FeatureLevel.V0_1)
 
 
-class _Scan(NamedTuple):
-    """A scan of a partition's cleanup queue, from the entries that are due at `from_ms`."""
-
-    id: int
-    partition: Partition
-    from_ms: int
-
-
-@dataclass(slots=True)
-class _Read:
-    """The read of one record from all its replicas."""
-
-    key: StorageKey
-    replicas: tuple[NodeNumber, ...]
-    replied: list[NodeNumber]
-    merged: Record = EMPTY
-
-
-@dataclass(slots=True)
-class _Round:
-    """One pass over the due entries of the cleanup queue."""
-
-    cutoff_ms: int
-    request_id: int
-    """The id of the request that asks the members about hints."""
-    unconfirmed: list[NodeNumber]
-    """The members that have not yet reported that they hold no hints."""
-    todo: deque[tuple[Partition, bytes | None]]
-    """The remaining scans, as (partition, start key). None means the partition's first entry."""
-    step_began: Instant
-    scan: _Scan | None = None
-    reads: dict[int, _Read] = field(default_factory=dict)
-
-
 class RecordCleanup(Service):
     """Cleans up the CRDT records of the partitions whose first replica this node is."""
-
-    __slots__ = (
-        "_has_hints", "_interval_us", "_is_healthy", "_next_round", "_replica", "_round",
-        "_wakes_at", "_with_hints", "folds", "grace_ms", "typed",
-    )  # fmt: skip
 
     job = JobName.REAPING
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         replica: Replica,
         limits: Limits,
         *,
@@ -141,14 +109,12 @@ class RecordCleanup(Service):
         has_hints: Callable[[], bool],
     ) -> None:
         """`has_hints` returns whether this node holds hints for any other."""
-        super().__init__(registry)
+        super().__init__(runner)
         self._replica = replica
         self._is_healthy = is_healthy
         self._has_hints = has_hints
         self._interval_us = 1_000 * limits.exchange_interval_ms
-        self._round: _Round | None = None
-        self._wakes_at = self._next_round = Instant(0)
-        """`_wakes_at` is the time of the round's next step, or its timeout while it waits."""
+        self._next_round = 0
         self.grace_ms = grace_ms(limits)
         self._with_hints: list[NodeNumber] = []
         """The other members that reported hints in the latest round."""
@@ -177,31 +143,37 @@ class RecordCleanup(Service):
     def _is_cluster_ready(self) -> bool:
         return not self.obstacles()
 
-    def _are_hints_delivered(self) -> bool:
-        assert self._round is not None
-        return not self._round.unconfirmed and not self._has_hints()
+    def _are_hints_delivered(self, reports: Responses) -> bool:
+        """Return whether this node and all others have reported that they hold no hints."""
+        topology = self._replica.topology
+        confirmed = [
+            node
+            for node, report in reports.items()
+            if report.keeps_nothing and report.epoch == topology.epoch
+        ]
+        return len(confirmed) == len(topology.members) - 1 and not self._has_hints()
 
     def _is_first_replica(self, partition: Partition) -> bool:
         return self._replica.topology.current_replicas(partition, 1)[0] == self._replica.number
 
     # ---- events ----------------------------------------------------------------------------
 
-    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+    def on_topology(self, changed: Set[Partition]) -> None:
         """Abandon the round, because the members' reports were about the previous topology."""
-        self._end_round()
+        self.restart()
 
-    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_down(self, peer: NodeNumber) -> None:
         """Abandon the round, because the peer's report may no longer hold when it returns."""
-        self._end_round()
+        self.restart()
 
-    def on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]], tick: Tick) -> None:
+    def on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]]) -> None:
         """Queue the overdue records that the scrub has read. Releases up to 0.2.0 stored counters
         without a queue entry. Also have the typed keys among them checked.
         """
-        replica, latest = self._replica, CLEANUP + tick.wall_ms - self.grace_ms
+        replica, latest = self._replica, CLEANUP + self.tick.wall_ms - self.grace_ms
         for key, data in records:
             if is_member(key) or (has_typed_version(data) and has_header(decode(key, data))):
-                self.check_typed_key(key, tick.wall_ms)
+                self.check_typed_key(key, self.tick.wall_ms)
             due = due_time(key, data)
             if due is not None and CLEANUP <= due <= latest and not replica.is_dropped(key):
                 partition = replica.trees.partition_of(key)
@@ -215,107 +187,67 @@ class RecordCleanup(Service):
             due_ms = now_ms + 2 * self._interval_us // 1_000
             self.typed.check(StorageKey(key[: sort_part_at(key)]), due_ms)
 
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None if the queue is empty."""
-        if self._round is not None:
-            return self._wakes_at
-        return self._next_round if self._replica.tombstones.first_cleanup else None
+    # ---- rounds ----------------------------------------------------------------------------
 
-    def on_time(self, tick: Tick) -> None:
-        """Start a round, take its next step, or abandon it if a request has timed out."""
-        current = self._round
-        if current is None:
-            if tick.now >= self._next_round:
-                self._begin_round(tick)
-        elif tick.now >= self._wakes_at:
-            is_idle = current.scan is None and not current.reads
-            may_go_on = tick.is_time_sure and self._is_cluster_ready()
-            if is_idle and current.todo and may_go_on and self._are_hints_delivered():
-                self._scan(current, tick)
-            else:
-                self._end_round()
+    def run(self) -> Steps[None]:
+        """Run a round in every interval, while the queue has entries."""
+        while True:
+            yield Sleep(self._next_round)
+            yield Until(lambda: self._replica.tombstones.first_cleanup)
+            self._next_round = self.now + self._interval_us
+            yield from self._round(self.tick.wall_ms - self.grace_ms)
 
-    def _end_round(self) -> None:
-        if self._round is not None and (scan := self._round.scan) is not None:
-            self._replica.tombstones.clean_from(scan.partition, scan.from_ms)
-        self._round = None
-
-    def _begin_round(self, tick: Tick) -> None:
-        self._next_round = Instant(tick.now + self._interval_us)
-        replica, cutoff_ms = self._replica, tick.wall_ms - self.grace_ms
+    def _round(self, cutoff_ms: int) -> Steps[None]:
+        replica = self._replica
         due = sorted(
             (due_ms, partition)
             for partition, due_ms in replica.tombstones.first_cleanup.items()
             if due_ms <= cutoff_ms and self._is_first_replica(partition)
         )
-        if not due or not tick.is_time_sure or not self._is_cluster_ready():
+        if not (due and self._may_proceed()):
             return
         others = [each.number for each in replica.topology.members if each.number != replica.number]
-        todo: deque[tuple[Partition, bytes | None]] = deque((each, None) for _, each in due)
-        self._round = _Round(cutoff_ms, self._new_id(), others, todo, tick.now)
-        self._with_hints = []
-        for node in others:
-            tick.out.send(node, RootsRequest(self._round.request_id, ()))
-        self._wakes_at = Instant(tick.now + _TIMEOUT_US if others else tick.now)
+        responses = yield Ask(dict.fromkeys(others, RootsRequest(0, ())), _TIMEOUT_US)
+        reports = {node: one for node, one in responses.items() if isinstance(one, RootsResponse)}
+        self._with_hints = [node for node, report in reports.items() if not report.keeps_nothing]
+        for _, partition in due:
+            start: bytes | None = b""
+            while start is not None:
+                if not (self._may_proceed() and self._are_hints_delivered(reports)):
+                    return
+                began = self.now
+                names, start = self._scan_queue(partition, start, cutoff_ms)
+                keys: list[StorageKey] = []
+                examine = partial(self._examine, cutoff_ms, keys.append)
+                entries = {name: key_at(name) for name in names}
+                yield from for_each_record(entries, examine, with_traces=True)
+                if not all((yield Together([self._clean_up(key, cutoff_ms) for key in keys]))):
+                    return
+                yield from self.rest(began, is_yielding=self.now < self._next_round)
 
-    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
-        """Handle a member's report of whether it holds hints."""
-        current = self._round
-        if current is None or response.id != current.request_id:
-            return
-        if not isinstance(response, RootsResponse) or sender not in current.unconfirmed:
-            return
-        if not response.keeps_nothing:
-            self._with_hints.append(sender)
-        elif response.epoch == self._replica.topology.epoch:
-            current.unconfirmed.remove(sender)
-        if current.scan is None and not current.reads and self._are_hints_delivered():
-            self._wakes_at = tick.now
+    def _may_proceed(self) -> bool:
+        return self.tick.is_time_sure and self._is_cluster_ready()
 
-    # ---- one step: scan some queue entries, and read their records from all replicas --------
-
-    def _scan(self, current: _Round, tick: Tick) -> None:
-        partition, start = current.todo.popleft()
+    def _scan_queue(
+        self, partition: Partition, start: bytes, cutoff_ms: int
+    ) -> tuple[list[bytes], bytes | None]:
+        """Return the next due entries of a partition's queue, and where further ones begin."""
         tombstones = self._replica.tombstones
         first = tombstones.start(partition)
-        if start is None:
-            start = queued(first, CLEANUP + tombstones.first_cleanup.pop(partition, 0), b"")
-        current.scan = _Scan(self._new_id(), partition, due_at(start) - CLEANUP)
-        current.step_began = tick.now
-        scan = Scan(current.scan.id, Family.TOMBSTONES, start, first + b"\x01", _BATCH)
-        tick.out.scans.append(scan)
-        self._wakes_at = Instant(tick.now + _TIMEOUT_US)
-
-    def needs(self, message: Message) -> Needs:
-        """Return the local records that are needed to handle a scan result or a replica's reply."""
-        current, keys = self._round, []
-        if current is not None and isinstance(message, Scanned):
-            latest = CLEANUP + current.cutoff_ms
-            keys = [key_at(name) for name, _ in message.pairs or () if due_at(name) <= latest]
-        elif current is not None and message.id in current.reads:
-            keys = [current.reads[message.id].key]
-        return Needs(records=keys, tombstones=keys)
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Start reading the records of the due queue entries from their replicas."""
-        current = self._round
-        if current is None or current.scan is None or current.scan.id != event.id:
-            return
-        (_, partition, from_ms), current.scan = current.scan, None
-        if event.pairs is None:
-            self._replica.tombstones.clean_from(partition, from_ms)
-        elif names := [name for name, _ in event.pairs]:
+        start = start or queued(first, CLEANUP + tombstones.first_cleanup.pop(partition, 0), b"")
+        page = self.store.scan(Family.TOMBSTONES, start, first + b"\x01", _BATCH)
+        names = [name for name, _ in page.pairs]
+        if names:
             # The next round starts here again, and so retries the records that this one fails on.
-            self._replica.tombstones.clean_from(partition, due_at(names[0]) - CLEANUP)
-            due = [name for name in names if due_at(name) <= CLEANUP + current.cutoff_ms]
-            for name in due:
-                self._read(current, name, tick)
-            if due == names and (event.is_cut or not is_end(event.pairs, _BATCH)):
-                current.todo.appendleft((partition, due[-1] + b"\x00"))
-        self._end_step(current, tick)
+            tombstones.clean_from(partition, due_at(names[0]) - CLEANUP)
+        due = [name for name in names if due_at(name) <= CLEANUP + cutoff_ms]
+        return due, page.next if due == names else None
 
-    def _read(self, current: _Round, name: bytes, tick: Tick) -> None:
-        replica, key = self._replica, key_at(name)
+    def _examine(
+        self, cutoff_ms: int, clean_up: Callable[[StorageKey], None], name: bytes, key: StorageKey
+    ) -> None:
+        """Correct a queue entry, hand its key over for a sweep, or pass the key to `clean_up`."""
+        replica = self._replica
         try:
             data = replica.held(key)
         except UnreadableRecord:
@@ -324,59 +256,53 @@ class RecordCleanup(Service):
         if keyspace is None or not data or due_time(key, data) != due_at(name):
             replica.batch.delete(Family.TOMBSTONES, name)  # The entry is outdated.
             replica.tombstones.note(key, None, data, replica.batch)
-            return
-        if not has_typed_version(data):
+        elif not has_typed_version(data):
             return  # An ordinary value, whose expiry is so late that it looks like a cleanup time.
-        if needs_sweep(replica.decoded(key, data), current.cutoff_ms):
-            self.typed.sweep(key, current.cutoff_ms)
-            return
-        replicas = replica.topology.holders(replica.trees.partition_of(key), keyspace.copies)
-        read = _Read(key, replicas, [replica.number])
-        if has_all_replicas(read.replied, replicas):
-            self._clean(read, current.cutoff_ms, tick)
-            return
-        request = ReplicaRead(self._new_id(), key, Instant(tick.now + _TIMEOUT_US), b"")
-        current.reads[request.id] = read
-        for node in replicas:
-            if node != replica.number:
-                tick.out.send(node, request)
-
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
-        """Merge a replica's record, and clean the record up once all replicas have replied."""
-        current = self._round
-        if current is None or (read := current.reads.get(reply.id)) is None:
-            return
-        if not self._merge_reply(read, reply):
-            del current.reads[reply.id]
+        elif needs_sweep(replica.decoded(key, data), cutoff_ms):
+            self.typed.sweep(key, cutoff_ms)
         else:
-            read.replied.append(sender)
-            if has_all_replicas(read.replied, read.replicas):
-                del current.reads[reply.id]
-                self._clean(read, current.cutoff_ms, tick)
-        self._end_step(current, tick)
+            clean_up(key)
 
-    def _merge_reply(self, read: _Read, reply: ReplicaReadReply) -> bool:
-        """Merge a reply into a read. Return False if the replica may lack acknowledged writes."""
-        if reply.status is not Status.DONE:
+    def _clean_up(self, key: StorageKey, cutoff_ms: int) -> Steps[bool]:
+        """Read a record from all its replicas and clean it up. Return False after a timeout."""
+        replica = self._replica
+        if (keyspace := replica.topology.stored(keyspace_of(key))) is None:
+            return True
+        replicas = replica.topology.holders(replica.trees.partition_of(key), keyspace.copies)
+        others = [node for node in replicas if node != replica.number]
+
+        def is_complete(replies: Responses) -> bool:
+            return has_all_replicas([replica.number, *replies], replicas)
+
+        read = ReplicaRead(0, key, Instant(self.now + _TIMEOUT_US), b"")
+        replies = yield Ask(dict.fromkeys(others, read), _TIMEOUT_US, is_complete)
+        if not is_complete(replies):
             return False
-        try:
-            if reply.record:
-                read.merged = sync(read.merged, self._replica.decoded(read.key, reply.record))
-        except DamagedRecord:
-            return False
+        if (merged := self._merged(key, replies.values())) is not None:
+            yield Fetch([key], with_traces=True)
+            self._clean(key, merged, others, cutoff_ms)
         return True
 
-    def _end_step(self, current: _Round, tick: Tick) -> None:
-        """Schedule the next step if this one is complete. Throttle unless the round is late."""
-        if not current.reads:
-            is_yielding = tick.is_busy and tick.now < self._next_round
-            self._wakes_at = rests_until(current.step_began, tick.now) if is_yielding else tick.now
+    def _merged(self, key: StorageKey, replies: Iterable[ReplicaReadReply]) -> Record | None:
+        """Merge the replicas' records. Return None if one may lack acknowledged writes."""
+        merged = EMPTY
+        for reply in replies:
+            if reply.status is not Status.DONE:
+                return None
+            try:
+                if reply.record:
+                    merged = sync(merged, self._replica.decoded(key, reply.record))
+            except DamagedRecord:
+                return None
+        return merged
 
     # ---- the write ---------------------------------------------------------------------------
 
-    def _clean(self, read: _Read, cutoff_ms: int, tick: Tick) -> None:
+    def _clean(
+        self, key: StorageKey, merged: Record, others: Sequence[NodeNumber], cutoff_ms: int
+    ) -> None:
         """Store and replicate the cleaned state of a record that all replicas have returned."""
-        replica, key = self._replica, read.key
+        replica, tick = self._replica, self.tick
         if not replica.proofs.is_proven(replica.trees.partition_of(key)):
             return
         try:
@@ -385,7 +311,7 @@ class RecordCleanup(Service):
             return
         if not own.versions:
             return  # The record was purged, or its keyspace was dropped, during the read.
-        record = sync(own, read.merged)
+        record = sync(own, merged)
         state, proposal = cleaned(record, cutoff_ms), None
         if state is not None and not state.is_tombstone and (proposal := ruling_proposal(record)):
             # A conditional write keeps its ballot and its receipts until the key is gone.
@@ -406,11 +332,9 @@ class RecordCleanup(Service):
         if not fits(record):
             return
         deadline = Instant(tick.now + _TIMEOUT_US)
-        repair = ReplicaWrite(
-            self._new_id(), key, encode(key, record), deadline, WriteKind.REPAIR, 0
-        )
+        repair = ReplicaWrite(0, key, encode(key, record), deadline, WriteKind.REPAIR, 0)
         if replica.on_write(repair, tick.now).status is Status.DONE and state is not None:
             self.folds += 1
-            for node in read.replicas:
-                if node != replica.number:
-                    tick.out.send(node, repair)
+            repair_id = replica.request_ids.next(job_tag(self.job))  # No reply is awaited.
+            for node in others:
+                tick.out.send(node, repair._replace(id=repair_id))

@@ -28,26 +28,31 @@ See docs/internals/anti-entropy.md, and DottedDB (SRDS 2017), section 4.4.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from functools import partial
 
 from kvnode.core.antientropy.closing import PaxosReport
 from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.background_messages import (
-    BackgroundResponse,
     PartitionRoot,
     RootComparison,
     RootsRequest,
     RootsResponse,
 )
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
-from kvnode.core.keys import Partition, StorageKey, is_member
-from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
-from kvnode.core.pacing import rests_until
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Ask,
+    Sleep,
+    Steps,
+    Until,
+    for_each_record,
+)
+from kvnode.core.keys import Partition, StorageKey, is_member, partition_bounds
+from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.reaping.cleanup import members_without_cleanup
 from kvnode.core.reaping.reap_proof import ReapBlocker as ReapBlocker
 from kvnode.core.reaping.reap_proof import ReapProof
@@ -64,8 +69,6 @@ _SLICE, _SLICE_BUSY = 512, 128
 """How many tombstone index entries one step of tombstone purging reads in total. The smaller number
 applies while purging is throttled in favor of clients.
 """
-_AT_ONCE = 4
-"""The number of partitions that one step of tombstone purging scans together."""
 _SHARES, _SHARE_MS = 8, 500
 """Tombstone purging spreads its work by handling one group of partitions at a time. These are the
 maximum number of groups, and the minimum time in ms between two groups.
@@ -77,10 +80,8 @@ pass comes one group later, and handles the groups in between too.
 _LINES = 32
 """The maximum number of partitions in one request for a member's node clocks."""
 _ANSWERS_US = 1_000_000
-_OFF_US = 1_000_000
-"""Tombstone purging stops unless a majority of the members confirm this node's wall clock. While it
-is stopped, the node checks again at this interval, in microseconds.
-"""
+_LATE_ANSWERS_US = 30_000_000
+"""A response that is too late for its own pass still counts for the next one, for this long."""
 
 
 def may_reap_convergent(is_nothing_kept: bool, is_supported: bool) -> bool:
@@ -97,19 +98,6 @@ def needs_check(key: StorageKey, record: Record) -> bool:
     through a replica which had missed the deletion.
     """
     return is_member(key) or has_header(record)
-
-
-class _Stretch(NamedTuple):
-    """The part of a partition's tombstone index that one scan reads."""
-
-    partition: Partition
-    start: bytes
-    limit: int
-    is_queue: bool
-    """True if the scan reads the queue of tombstones to purge. False if it reads the timestamps
-    that are kept of already purged tombstones (traces). Index entries of release 0.1.0 share the
-    key range of the traces.
-    """
 
 
 @dataclass(slots=True)
@@ -131,38 +119,11 @@ class _Left:
 class Reaper(Service):
     """Purges (reaps) one node's tombstones and expired records once that is safe."""
 
-    __slots__ = (
-        "_began",
-        "_has_hints",
-        "_holdings",
-        "_is_busy",
-        "_is_collecting",
-        "_left",
-        "_max_skew_ms",
-        "_next_pass",
-        "_of",
-        "_pass_began",
-        "_replica",
-        "_request",
-        "_scans",
-        "_share_ms",
-        "_shares",
-        "_todo",
-        "_unanswered",
-        "_wakes_at",
-        "_wall_ms",
-        "expiry",
-        "on_member_reaped",
-        "proof",
-        "reaped",
-        "reaped_counters",
-    )  # fmt: skip
-
     job = JobName.REAPING
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         replica: Replica,
         holdings: Holdings,
         limits: Limits,
@@ -170,7 +131,7 @@ class Reaper(Service):
         has_hints: Callable[[], bool] = lambda: False,
     ) -> None:
         """`has_hints` returns whether this node holds hints for any other."""
-        super().__init__(registry)
+        super().__init__(runner)
         self._has_hints = has_hints
         self._replica = replica
         self._holdings = holdings
@@ -184,25 +145,15 @@ class Reaper(Service):
         """The numbers of the partition groups that the current pass handles."""
         self._max_skew_ms = limits.max_skew_ms
         self.expiry = ReapedExpiry(replica)
-        self._request = 0
-        """The id of the latest request for all members' node clocks."""
-        self._unanswered = 0
-        self._is_collecting = False
-        self._todo: deque[tuple[Partition, bytes | None]] = deque()
-        """The scans that remain in this pass, as (partition, start key). With a start key of None,
-        the scan reads the queue of tombstones to purge. Otherwise it reads the timestamps that are
-        kept of already purged tombstones.
-        """
+        self._requests: TaskGroup[object] = self.new_group()
         self._left: dict[Partition, _Left] = {}
-        self._scans: dict[int, _Stretch] = {}
-        self._wakes_at = self._next_pass = self._began = Instant(0)
-        self._pass_began = Instant(-1_000 * limits.exchange_interval_ms)
+        self._next_pass = 0
+        self._pass_began = -1_000 * limits.exchange_interval_ms
         self._wall_ms = 0
         """The wall-clock time in ms that this pass uses to decide whether records are old enough to
         purge. It is rounded down to the start of the pass's time slot, so that all owners use the
         same time.
         """
-        self._is_busy = False
         self.reaped = self.reaped_counters = 0
         self.on_member_reaped: Callable[[StorageKey, int], None] = lambda *_: None
         """Gets the key of a member or a header that was reaped, and the wall-clock time in ms."""
@@ -220,7 +171,7 @@ class Reaper(Service):
 
     # ---- events ----------------------------------------------------------------------------
 
-    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+    def on_topology(self, changed: Set[Partition]) -> None:
         """Discard the peers' reports for partitions whose owners have changed, and schedule a new
         scan of the tombstones in those partitions.
         """
@@ -230,7 +181,7 @@ class Reaper(Service):
             self._left.pop(partition, None)
             self._replica.tombstones.rescan(partition)
 
-    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_up(self, peer: NodeNumber) -> None:
         """Discard the node clocks (summaries of seen writes) that a reconnected peer reported
         earlier.
 
@@ -238,7 +189,7 @@ class Reaper(Service):
         """
         self.proof.on_down(peer)
 
-    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_down(self, peer: NodeNumber) -> None:
         """Discard the node clocks (summaries of seen writes) of a peer that has gone down, because
         the peer may return with an empty store.
         """
@@ -249,51 +200,35 @@ class Reaper(Service):
         self._left.pop(partition, None)
         self.expiry.on_given_up(partition)
 
-    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
-        """Handle a member's node clocks and its report of whether it holds hints for this node."""
-        if not isinstance(response, RootsResponse) or response.id != self._request:
-            return
-        if response.keeps_nothing:
-            self.expiry.on_nothing_kept(sender)
-        for answer in response.answers:
-            if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):
-                paxos = PaxosReport.decode(answer.paxos)
-                report = PeerClocks(answer.report, answer.is_proven, paxos)
-                self.proof.on_report(sender, answer.partition, report)
-        self._unanswered -= 1
-        if self._is_collecting and not self._unanswered:
-            self._wakes_at = Instant(0)
-
     # ---- one pass over a group of partitions -----------------------------------------------
 
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None while scans are outstanding."""
-        return None if self._scans else self._wakes_at
+    def run(self) -> Steps[None]:
+        """Run a pass in every time slot, while a majority of the members confirm the wall clock."""
+        tombstones = self._replica.tombstones
+        while True:
+            yield Sleep(self._next_pass)
+            yield from self.await_sure_time()
+            self._choose_partitions()
+            due = sorted({*self._due(), *filter(self._is_meant, self._left)})
+            if not due and not any(map(self._is_meant, tombstones.remembered)):
+                continue
+            yield from self._collect_clocks(due)
+            self.proof.clear_cache()
+            for partition, left in [*self._left.items()]:
+                if self._is_meant(partition) and self._may_be_unblocked(partition, left):
+                    tombstones.rescan_from(partition, self._left.pop(partition).first)
+            with_traces = [*filter(self._is_meant, self.expiry.due())]
+            for partition in sorted(self._due()):
+                yield from self._purge(partition)
+            for partition in with_traces:
+                yield from self._expire_traces(partition)
 
-    def on_time(self, tick: Tick) -> None:
-        """Run the next step of tombstone purging if it is due and a majority of the members confirm
-        this node's wall clock.
-        """
-        self._is_busy = tick.is_busy
-        if self._scans or tick.now < self._wakes_at:
-            return
-        if not tick.is_time_sure:
-            self._wakes_at = Instant(tick.now + _OFF_US)
-        elif self._is_collecting:
-            self._is_collecting = False
-            self._plan_pass()
-            self._step(tick.now, tick.out)
-            if not self._scans:
-                self._rest(tick.now)
-        elif self._todo:
-            self._step(tick.now, tick.out)
-        else:
-            self._begin_pass(tick.now, tick.wall_ms, tick.out)
-
-    def _begin_pass(self, now: Instant, wall_ms: int, out: Outbox) -> None:
+    def _choose_partitions(self) -> None:
+        """Set the time and the partition groups of the pass that begins now."""
+        now, wall_ms = self.now, self.tick.wall_ms
         since_ms = wall_ms % self._share_ms
         self._wall_ms = wall_ms - since_ms
-        self._next_pass = Instant(now + 1_000 * (self._share_ms - since_ms))
+        self._next_pass = now + 1_000 * (self._share_ms - since_ms)
         # Also handle the partition groups whose scheduled passes were missed. The first pass after
         # startup handles all groups.
         passed = max(1, round((now - self._pass_began) / 1_000 / self._share_ms))
@@ -302,17 +237,6 @@ class Reaper(Service):
             (latest - each) % self._of for each in range(min(passed, self._of))
         )
         self._pass_began = now
-        due = sorted({*self._due(), *filter(self._is_meant, self._left)})
-        if not due and not any(map(self._is_meant, self._replica.tombstones.remembered)):
-            self._wakes_at = self._next_pass
-            return
-        for partition in due:
-            self._holdings.closer.close(partition)  # An only replica has no exchange that does it.
-        self._request_clocks(due, out)
-        skipped = max(0, len(self._replica.topology.members) - 2) // _REQUESTS
-        self._next_pass = Instant(self._next_pass + 1_000 * self._share_ms * skipped)
-        self._is_collecting = True
-        self._wakes_at = Instant(now + _ANSWERS_US if self._unanswered else now)
 
     def _due(self) -> list[Partition]:
         """Return the partitions of this pass that have unexamined tombstones old enough to
@@ -329,11 +253,12 @@ class Reaper(Service):
         """Return whether the current pass handles this partition."""
         return partition % self._of in self._shares
 
-    def _request_clocks(self, due: Sequence[Partition], out: Outbox) -> None:
+    def _collect_clocks(self, due: Sequence[Partition]) -> Steps[None]:
         """Request every member's node clocks, and whether it holds hints for this node."""
-        request_id = self._new_id()
-        self._request, self._unanswered = request_id, 0
-        self.expiry.on_requested(self._replica.request_ids.last)
+        for partition in due:
+            self._holdings.closer.close(partition)  # An only replica has no exchange that does it.
+        self._requests.cancel()
+        self.expiry.on_requested(self._replica.request_ids.next(0))
         holdings, topology = self._holdings, self._replica.topology
         owned = {*topology.partitions_of(self._replica.number)}
         due = [each for each in due if each in owned]
@@ -348,20 +273,22 @@ class Reaper(Service):
                 if holdings.shared(member.number, each) is not None
             ]
             for at in range(0, max(1, len(lines)), _LINES):
-                out.send(member.number, RootsRequest(request_id, tuple(lines[at : at + _LINES])))
-                self._unanswered += 1
+                request = RootsRequest(0, tuple(lines[at : at + _LINES]))
+                self._requests.start(object(), self._ask(member.number, request))
+        self._next_pass += 1_000 * self._share_ms * (max(0, len(topology.members) - 2) // _REQUESTS)
+        yield Until(lambda: not self._requests, self.now + _ANSWERS_US)
 
-    def _plan_pass(self) -> None:
-        self.proof.clear_cache()
-        for partition, left in [*self._left.items()]:
-            if self._is_meant(partition) and self._may_be_unblocked(partition, left):
-                self._rescan(partition)
-        self._todo.extend((partition, None) for partition in sorted(self._due()))
-        tombstones = self._replica.tombstones
-        self._todo.extend(
-            (partition, tombstones.start(partition) + b"\x01")
-            for partition in filter(self._is_meant, self.expiry.due())
-        )
+    def _ask(self, member: NodeNumber, request: RootsRequest) -> Steps[None]:
+        response = (yield Ask({member: request}, _LATE_ANSWERS_US)).get(member)
+        if not isinstance(response, RootsResponse):
+            return
+        if response.keeps_nothing:
+            self.expiry.on_nothing_kept(member)
+        for answer in response.answers:
+            if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):
+                paxos = PaxosReport.decode(answer.paxos)
+                report = PeerClocks(answer.report, answer.is_proven, paxos)
+                self.proof.on_report(member, answer.partition, report)
 
     def _may_be_unblocked(self, partition: Partition, left: _Left) -> bool:
         proof = self.proof
@@ -369,108 +296,59 @@ class Reaper(Service):
             proof.has_closed(node, partition, ballot) for node, ballot in left.ballots.items()
         )
 
-    def _rescan(self, partition: Partition) -> None:
-        self._replica.tombstones.rescan_from(partition, self._left.pop(partition).first)
-
-    def _step(self, now: Instant, out: Outbox) -> None:
-        """Request scans of the tombstone index for the next few partitions of this pass."""
-        self._began = now
-        self.proof.clear_cache()
-        entries = _SLICE_BUSY if self._is_yielding(now) else _SLICE
-        tombstones = self._replica.tombstones
-        some = [self._todo.popleft() for _ in range(min(_AT_ONCE, len(self._todo)))]
-        for partition, reaped_from in some:
-            is_queue = reaped_from is None
-            start = reaped_from or tombstones.first.pop(partition, tombstones.start(partition))
-            first = tombstones.start(partition)
-            if start == first + b"\x01":
-                self.expiry.begin(partition)
-            end = first + b"\x01" if is_queue else self._end_of(partition)
-            stretch = _Stretch(partition, start, entries // len(some), is_queue)
-            scan_id = self._new_id()
-            self._scans[scan_id] = stretch
-            out.scans.append(Scan(scan_id, Family.TOMBSTONES, start, end, stretch.limit))
-
-    def _end_of(self, partition: Partition) -> bytes | None:
-        is_last = partition + 1 == self._replica.topology.partitions
-        return None if is_last else self._replica.tombstones.start(Partition(partition + 1))
-
-    def needs(self, message: Message) -> Needs:
-        """Return the data to fetch for a batch of tombstone index entries: each due key's record,
-        and any timestamp kept from an earlier purge of that key.
-        """
-        stretch = self._scans.get(message.id)
-        if not (isinstance(message, Scanned) and stretch and stretch.is_queue):
-            return Needs()
-        if not self.proof.has_enough_reports(stretch.partition):
-            return Needs()
-        latest = self._wall_ms - self._max_skew_ms
-        keys = [key_at(name) for name, _ in message.pairs or () if due_at(name) <= latest]
-        return Needs(records=keys, tombstones=keys)
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Handle a batch of tombstone index entries, and purge the records that are safe to remove.
-
-        The caller has already fetched the records that `needs` returned.
-        """
-        stretch = self._scans.pop(event.id, None)
-        if stretch is None:
-            return
-        pairs = event.pairs or []
-        is_last = event.pairs is None or not (event.is_cut or not is_end(pairs, stretch.limit))
-        if event.pairs is None:  # The read failed, so let the next pass retry it.
-            self._replica.tombstones.rescan_from(stretch.partition, stretch.start)
-            self._replica.tombstones.remembered[stretch.partition] = None
-        elif stretch.is_queue:
-            self._take_queue(stretch.partition, pairs, is_last=is_last)
-        else:
-            self._take_reaped(stretch.partition, pairs, is_last=is_last)
-        if not self._scans:
-            self._rest(tick.now)
-
-    def _rest(self, now: Instant) -> None:
-        if not self._todo:
-            self._wakes_at = max(now, self._next_pass)
-        else:
-            self._wakes_at = rests_until(self._began, now) if self._is_yielding(now) else now
-
-    def _is_yielding(self, now: Instant) -> bool:
-        """Return whether to throttle: the node is serving clients and the pass is not late."""
-        return self._is_busy and now <= self._next_pass
-
-    def _take_queue(
-        self, partition: Partition, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
-    ) -> None:
-        latest = self._wall_ms - self._max_skew_ms
-        is_nothing_kept = self.expiry.is_nothing_kept(partition)
-        for name, _ in pairs:
-            if due_at(name) > latest:
-                self._replica.tombstones.rescan_from(partition, name)
-                if not is_last or due_at(pairs[-1][0]) >= CLEANUP:
-                    self._replica.tombstones.note_rest_of_queue(partition)
+    def _purge(self, partition: Partition) -> Steps[None]:
+        """Examine the due part of a partition's tombstone queue, a page at a time."""
+        tombstones, latest = self._replica.tombstones, self._wall_ms - self._max_skew_ms
+        first = tombstones.start(partition)
+        while True:
+            yield from self.await_sure_time()
+            began, start = self.now, tombstones.first.pop(partition, first)
+            page = self.store.scan(Family.TOMBSTONES, start, first + b"\x01", self._page_size())
+            due = {name: key_at(name) for name, _ in page.pairs if due_at(name) <= latest}
+            has_later = len(due) < len(page.pairs)
+            if has_later:
+                tombstones.rescan_from(partition, page.pairs[len(due)][0])
+                if not page.is_last or due_at(page.pairs[-1][0]) >= CLEANUP:
+                    tombstones.note_rest_of_queue(partition)
+            elif page.next is not None:
+                tombstones.rescan_from(partition, page.next)
+            yield from self._judge_all(partition, due)
+            yield from self._rest(began)
+            if has_later or page.is_last:
                 return
-            self._judge(partition, name, is_nothing_kept=is_nothing_kept)
-        if not is_last:
-            self._replica.tombstones.rescan_from(partition, pairs[-1][0] + b"\x00")
-            self._todo.appendleft((partition, None))
 
-    def _take_reaped(
-        self, partition: Partition, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
-    ) -> None:
-        self.expiry.take(partition, pairs)
-        if is_last:
-            self.expiry.end(partition)
+    def _judge_all(self, partition: Partition, due: Mapping[bytes, StorageKey]) -> Steps[None]:
+        self.proof.clear_cache()
+        if self.proof.has_enough_reports(partition):
+            yield from for_each_record(due, partial(self._judge, partition), with_traces=True)
         else:
-            self._todo.appendleft((partition, pairs[-1][0] + b"\x00"))
+            for name in due:
+                self._leave(partition, name, self.proof.unreported_owner(partition), 0, 0)
 
-    def _judge(self, partition: Partition, name: bytes, *, is_nothing_kept: bool) -> None:
+    def _expire_traces(self, partition: Partition) -> Steps[None]:
+        """Delete a partition's traces that are no longer needed. They lie behind its queue."""
+        first, end = partition_bounds(partition, self._replica.topology.partition_bits)
+        start: bytes | None = first + b"\x01"
+        self.expiry.begin(partition)
+        while start is not None:
+            page = self.store.scan(Family.TOMBSTONES, start, end, self._page_size())
+            self.expiry.take(partition, page.pairs)
+            start = page.next
+            if page.pairs or self.store.is_turn_full:
+                yield from self._rest(self.now)
+        self.expiry.end(partition)
+
+    def _page_size(self) -> int:
+        return _SLICE_BUSY if self.tick.is_busy and self.now <= self._next_pass else _SLICE
+
+    def _rest(self, began: Instant) -> Steps[None]:
+        """Throttle the pass while the node serves clients, unless the pass is late."""
+        return self.rest(began, is_yielding=self.now <= self._next_pass)
+
+    def _judge(self, partition: Partition, name: bytes, key: StorageKey) -> None:
         """Purge the record of one tombstone index entry if that is safe. Otherwise remember which
         owner blocks it.
         """
-        key = key_at(name)
-        if not self._replica.has_fetched(key):
-            self._leave(partition, name, self.proof.unreported_owner(partition), 0, 0)
-            return
         try:
             record = self._replica.peek(key)
         except UnreadableRecord:
@@ -486,6 +364,7 @@ class Reaper(Service):
         elif obstacles := self.proof.obstacles(key, record):
             self._leave_for(partition, name, obstacles[0])
         elif self.proof.is_owner(key):
+            is_nothing_kept = self.expiry.is_nothing_kept(partition)
             is_crdt = type_of(record).is_convergent
             if is_crdt and not may_reap_convergent(
                 is_nothing_kept and not self._has_hints(),

@@ -12,7 +12,13 @@ from collections.abc import Callable, Set
 from typing import NamedTuple
 
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    NEVER,
+    Sleep,
+    Steps,
+)
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.paxos.proposer import Proposer
@@ -20,7 +26,6 @@ from kvnode.core.rebalance.driver import RebalanceDriver
 from kvnode.core.rebalance.steps import is_moving
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
 from kvnode.core.ring.topology import JournalEnd, Topology
-from kvnode.core.timer_wheel import earliest
 
 _POLL_US = 200_000
 """Microseconds between checks whether this member's status has changed, during rebalancing."""
@@ -58,35 +63,12 @@ class Rebalancer(Service):
     steps.
     """
 
-    __slots__ = (
-        "_current_topology",
-        "_driver",
-        "_is_proven",
-        "_journal_end",
-        "_keeps",
-        "_leave_at",
-        "_min_free_bytes",
-        "_near",
-        "_number",
-        "_poll_at",
-        "_proposer",
-        "_repeated_to",
-        "_report_at",
-        "_reported",
-        "_statuses",
-        "_to_catch_up",
-        "_topology",
-        "_uninformed",
-        "_usage",
-        "disk_usage",
-    )  # fmt: skip
-
     job = JobName.REBALANCING
     needs_disk_space = False
 
     def __init__(
         self,
-        registry: Registry,
+        runner: Runner,
         number: NodeNumber,
         topology: Callable[[], Topology],
         proposer: Proposer,
@@ -100,7 +82,7 @@ class Rebalancer(Service):
         """Start without any other member's status.
 
         Args:
-            registry: The registry to join.
+            runner: Runs the tasks.
             number: This member's number.
             topology: Returns the current topology.
             proposer: The proposer that gets steps decided.
@@ -110,7 +92,7 @@ class Rebalancer(Service):
             disk_usage: Returns the disk usage. It is called at most a few times a second.
             min_free_bytes: The disk space that a transfer must leave free.
         """
-        super().__init__(registry)
+        super().__init__(runner)
         self._number = number
         self._current_topology = topology
         self._topology = topology()
@@ -139,48 +121,46 @@ class Rebalancer(Service):
         """The status and reachability of all members, as this one sees them."""
         return ClusterView(self._statuses, self._near, self._min_free_bytes)
 
-    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+    def on_topology(self, changed: Set[Partition]) -> None:
         """Switch to a new topology, and forget the status reports of members that have left."""
         self._topology = topology = self._current_topology()
         # Cache the partitions on which this node must report its catch-up progress, because the
         # list is needed several times a second.
         self._to_catch_up = partitions_to_catch_up(topology, self._number)
         self._poll_at = Instant(0)
+        self.wake()
         gone = [number for number in self._statuses if topology.by_number(number) is None]
         for number in gone:
             del self._statuses[number]
 
-    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_up(self, peer: NodeNumber) -> None:
         """Schedule an immediate status report, because a member has become reachable."""
         self._near[peer] = self._uninformed[peer] = None
         self._poll_at = self._report_at = Instant(0)
+        self.wake()
 
-    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
+    def on_down(self, peer: NodeNumber) -> None:
         """Record that a member is unreachable."""
         self._near.pop(peer, None)
         self._driver.poll_soon()
+        self.wake()
 
     def on_status(self, sender: NodeNumber, status: MemberStatus) -> None:
         """Record a member's status report."""
         self._statuses[sender] = status
         self._proposer.on_store_id(sender, status.voter)
 
-    def on_time(self, tick: Tick) -> None:
-        """Send a status report if one is due, and propose the next rebalancing step if this member
-        is the one to propose it.
-        """
-        if tick.now >= self._poll_at:
-            self._report(tick.now, tick.out)
-        due_at = self._driver.next_wake(self._topology)
-        if due_at is not None and tick.now >= due_at:
-            following = self._driver.take(self._topology, self.view, tick.now)
-            if following is not None:
-                self._proposer.propose(following)
-
-    def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next."""
-        due_at = self._driver.next_wake(self._topology)
-        return earliest(self._poll_at, None if due_at is None else Instant(due_at))
+    def run(self) -> Steps[None]:
+        """Send the status reports, and propose the rebalancing steps that fall to this member."""
+        while True:
+            if self.now >= self._poll_at:
+                self._report(self.now, self.tick.out)
+            due_at = self._driver.next_wake(self._topology)
+            if due_at is not None and self.now >= due_at:
+                if following := self._driver.take(self._topology, self.view, self.now):
+                    self._proposer.propose(following)
+                due_at = self._driver.next_wake(self._topology)
+            yield Sleep(min(self._poll_at, NEVER if due_at is None else due_at))
 
     def _with_journal(self, status: MemberStatus, now: Instant) -> MemberStatus:
         """Add the journal's end to the status of a member that is ready to leave, and delay it."""

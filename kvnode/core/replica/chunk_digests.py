@@ -22,6 +22,8 @@ import mmh3
 
 from kvnode.core.constants import RUNS_MAX, SUMMED_MAX
 from kvnode.core.keys import StorageKey, sort_part_at
+from kvnode.core.local_store import Page
+from kvnode.core.replica.leaves import fingerprint_of_any
 
 RUN = 2_048
 """The average number of records in one hashed chunk of a collection. If a chunk's digest differs
@@ -31,7 +33,7 @@ between two owners, all its keys are listed.
 _SEED = 0x72756E73  # The hash seed: "runs" in ASCII.
 _TOKEN_BYTES = 8
 _BEHIND_ALL = b"\xff" * 9
-"""Sorts after every storage key, as in kvnode.core.antientropy.tree_rebuild."""
+"""Sorts after every storage key: the 8-byte token is followed by a keyspace name, which is text."""
 
 Runs = Mapping[StorageKey, int]
 """Maps the first key of each chunk of a collection to the chunk's digest, in key order."""
@@ -44,9 +46,7 @@ class CollectionDigests:
     them.
     """
 
-    __slots__ = (
-        "_changed", "_is_requested", "_last", "_starts", "_sums", "_unparted", "at", "end", "start",
-    )  # fmt: skip
+    __slots__ = ("_last", "_starts", "_sums", "_unparted", "at", "end", "start")
 
     def __init__(self, start: StorageKey) -> None:
         """Create empty digests for the collection whose storage keys have the prefix `start`."""
@@ -58,11 +58,6 @@ class CollectionDigests:
         self._sums = [0]
         self._last: bytes = start
         """The greatest key that the collection has ever had."""
-        self._changed: dict[StorageKey, int] = {}
-        """The new record hashes of keys that were written while the background scan had a read in
-        flight, and that lie ahead of the scan's position.
-        """
-        self._is_requested = False
         self._unparted = 0
         """The number of chunk boundaries that are missing, because their keys were inserted into
         the middle of an existing chunk and chunks are never split.
@@ -86,35 +81,19 @@ class CollectionDigests:
         """Map the first key of each chunk of the collection to the hash of the chunk's records."""
         return dict(zip(self._starts, self._sums, strict=True))
 
-    def next_range(self) -> tuple[bytes, bytes]:
-        """Return the key range [start, end) from which the next batch of records must be read."""
-        self._is_requested = True
-        return self.at, self.end
-
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
         """Update the digests after a record's hash has changed. A hash of 0 means an absent
         record.
         """
         if key < self.at:
             self._add(key, before ^ after, is_new=not before)
-        # If no read is in flight, the next batch of records will include this change anyway.
-        elif self._is_requested:
-            self._changed[key] = after
 
-    def on_slice(self, prints: Mapping[StorageKey, int], *, covered: bytes | None) -> None:
-        """Add the hashes of a batch of records that was read from the range given by `next_range`.
-
-        `covered` is the batch's last key, or None at the end of the collection. If a key was
-        written while the batch was being read, the hash from that write is used instead.
-        """
-        changed = {
-            key: after for key, after in self._changed.items() if covered is None or key <= covered
-        }
-        for key, after in sorted({**prints, **changed}.items()):
-            if after:
-                self._add(key, after, is_new=True)
-        self._changed, self._is_requested = {}, False
-        self.at = _BEHIND_ALL if covered is None else covered + b"\x00"
+    def add_page(self, page: Page) -> None:
+        """Add the records that a scan from `at` has just returned."""
+        for name, data in page.pairs:
+            key = StorageKey(name)
+            self._add(key, fingerprint_of_any(key, data), is_new=True)
+        self.at = page.next or _BEHIND_ALL
 
     def _add(self, key: StorageKey, xor: int, *, is_new: bool) -> None:
         at = bisect_right(self._starts, key) - 1
@@ -197,10 +176,6 @@ class ChunkDigests:
         self._by_token[token] = grown
         if len(self._by_token) > SUMMED_MAX:
             del self._by_token[next(iter(self._by_token))]
-        self._grow(None)
-
-    def give_up(self) -> None:
-        """Abandon the computation of a collection's digests because some records are unreadable."""
         self._grow(None)
 
     def forget(self, start: bytes, end: bytes | None) -> None:

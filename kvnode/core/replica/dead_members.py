@@ -46,8 +46,12 @@ class Tally:
     """The highest timestamp of a member that has been counted."""
     is_large: bool = False
     """Whether the members took several scans. The tally is then kept for the key's next delete."""
-    changed: dict[StorageKey, Sizes] | None = None
-    """The uncounted members that have changed since the scan in flight was requested."""
+
+    @property
+    def unread(self) -> tuple[bytes, bytes]:
+        """The range of storage keys in which the remaining members lie."""
+        assert self.cursor is not None
+        return self.cursor, members_of(self.key)[1]
 
 
 def header_of(key: StorageKey, data: bytes | None) -> Header | None:
@@ -107,8 +111,6 @@ class DeadMembers:
             self._add(tally, old, -1)
             self._add(tally, new, 1)
             self._review(tally)
-        elif tally.changed is not None:
-            tally.changed[key] = new
 
     def expire(self, now_ms: int) -> None:
         """Raise the watermarks of the keys that have expired."""
@@ -123,23 +125,13 @@ class DeadMembers:
         for key in [*filter(is_gone, self._tallies)]:
             self._forget(key)
 
-    def begin_scan(self, tally: Tally) -> tuple[bytes, bytes]:
-        """Return the range of storage keys in which a tally's next members are to be read."""
-        assert tally.cursor is not None
-        tally.changed = {}
-        return tally.cursor, members_of(tally.key)[1]
-
-    def end_scan(
+    def add_page(
         self, tally: Tally, records: Iterable[tuple[StorageKey, bytes]], end: bytes | None
     ) -> None:
-        """Count the valid members before `end`, which is None after the last member."""
-        changed, tally.changed = tally.changed or {}, None
-        if self._tallies.get(tally.key) is not tally:
-            return
+        """Count a key's valid members up to `end`, which is None after the last one."""
         tally.cursor = end
-        for key, sizes in ({key: sizes_of(key, data) for key, data in records} | changed).items():
-            if end is None or key < end:
-                self._add(tally, sizes, 1)
+        for key, data in records:
+            self._add(tally, sizes_of(key, data), 1)
         if end is None:
             del self.uncounted[tally.key]
         else:

@@ -62,7 +62,7 @@ class KeyspaceBytes:
     """The live bytes of one keyspace on this node."""
 
     __slots__ = (
-        "_bits", "_changed", "_cursor", "_expiring", "_times", "bulky", "dead_members", "keyspace",
+        "_bits", "_expiring", "_times", "bulky", "cursor", "dead_members", "keyspace",
         "large_values", "memory", "now_ms", "partitions", "tombstone_memory", "tombstones", "total",
     )  # fmt: skip
 
@@ -95,17 +95,13 @@ class KeyspaceBytes:
         self._expiring: dict[int, dict[Partition, int]] = {}
         self._times: list[int] = []
         """The keys of `_expiring`, as a heap."""
-        self._cursor = b""
+        self.cursor = b""
         """The records before this storage key have been counted."""
-        self._changed: dict[StorageKey, bytes | None] | None = None
-        """The uncounted records that have changed since the scan in flight was requested. It is
-        None if there is no scan whose result can be used.
-        """
 
     @property
     def is_counted(self) -> bool:
         """Whether all records have been counted."""
-        return self._cursor == _AFTER_ALL
+        return self.cursor == _AFTER_ALL
 
     @property
     def live(self) -> int:
@@ -115,12 +111,10 @@ class KeyspaceBytes:
     def on_commit(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
         """Count the replacement of a valid record. None stands for no record."""
         before, after = sizes_of(key, old), sizes_of(key, new)
-        if key < self._cursor:
+        if key < self.cursor:
             freed, size = self._count(key, old, before, -1), self._count(key, new, after, 1)
         else:
             freed, size = self._live_size(before), self._live_size(after)
-            if self._changed is not None:
-                self._changed[key] = new
         self.total = max(0, self.total + size - freed)
         if is_member(key):
             self.dead_members.on_member(key, before, after)
@@ -144,7 +138,6 @@ class KeyspaceBytes:
             sizes.pop(partition, None)
         self.dead_members.forget(is_gone)
         self.large_values.forget(is_gone)
-        self._changed = None
 
     def expire(self, wall_ms: int) -> None:
         """Subtract the values that have expired."""
@@ -160,22 +153,13 @@ class KeyspaceBytes:
         self.dead_members.expire(wall_ms)
         self.large_values.expire(wall_ms)
 
-    def begin_scan(self) -> bytes:
-        """Return the storage key from which the next records are to be read."""
-        self._changed = {}
-        return self._cursor
-
-    def end_scan(self, records: Iterable[tuple[StorageKey, bytes]], end: bytes | None) -> None:
-        """Count the keyspace's valid records before `end`, which is None after the last record."""
-        changed, self._changed = self._changed, None
-        if changed is None:
-            return
-        self._cursor = _AFTER_ALL if end is None else end
-        for key, data in (dict(records) | changed).items():
-            if key < self._cursor:
-                self._count(key, data, sizes_of(key, data), 1)
-                if not is_member(key):
-                    self._follow_contents(key, None, data)
+    def add_page(self, records: Iterable[tuple[StorageKey, bytes]], end: bytes | None) -> None:
+        """Count the valid records from `cursor` up to `end`, which is None after the last one."""
+        self.cursor = _AFTER_ALL if end is None else end
+        for key, data in records:
+            self._count(key, data, sizes_of(key, data), 1)
+            if not is_member(key):
+                self._follow_contents(key, None, data)
         counted = sum(self.partitions.values())
         self.total = counted if end is None else max(self.total, counted)
 

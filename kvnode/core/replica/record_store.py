@@ -411,6 +411,11 @@ class RecordStore:
             return False
         return not self.is_damaged(key) and has_typed_version(data)
 
+    def take_damage(self) -> tuple[Iterable[StorageKey], Iterable[StorageKey]]:
+        """Return `damaged` and `disputed`, and empty them."""
+        found, self.damaged, self.disputed = (self.damaged, self.disputed), {}, {}
+        return found
+
     def _note_damage(self, key: StorageKey, why: DamagedRecord) -> UnreadableRecord:
         self.alarms.append(f"a local record is damaged: {why}")
         self.damaged[key] = None

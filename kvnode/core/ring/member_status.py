@@ -143,3 +143,9 @@ def partitions_to_catch_up(topology: Topology, number: int) -> tuple[int, ...]:
     return tuple(
         partition for partition in moving if number in topology.pending_replicas(partition)
     )
+
+
+def has_left_partitions(topology: Topology, number: int) -> bool:
+    """Return whether a member is leaving, and owns no partition any more. Costs O(partitions)."""
+    member = topology.by_number(number)
+    return member is not None and not member.stays and not topology.partitions_of(number)

@@ -50,6 +50,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.pacing import page_rests_until
 from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.quorum.internal_requests import INTERNAL
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import CLIENT_SCAN_TAG
@@ -59,16 +60,19 @@ from kvnode.core.ring.topology import Consistency
 from kvnode.core.scan.merging import count_agreed, merge, merge_records
 from kvnode.core.scan.page import PagePart, ScanPage
 from kvnode.core.scan.slices import SliceReader
-from kvnode.core.scan_messages import ClientList, ClientLists, ListedKey, ScanDetail, SliceResponse
+from kvnode.core.scan_messages import (
+    ClientList,
+    ClientLists,
+    ListedKey,
+    ListResult,
+    ScanDetail,
+    SliceResponse,
+)
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
 
-INSIDE = SessionId(0)
-"""The pseudo client session under which a scan issues its own quorum reads. Real sessions start at
-1.
-"""
 _PERMANENT_ERRORS = (ErrorCode.UNKNOWN_KEYSPACE,)
 """Errors that are reported even if the page has partial results, because the next page would only
 fail in the same way.
@@ -93,15 +97,16 @@ class ScanCoordinator:
     """
 
     __slots__ = (
-        "_cluster_key", "_coordinator", "_is_busy", "_last_read", "_now", "_out", "_pages",
-        "_parts", "_reads", "_replica", "_throttled_until", "_unread", "_waiting", "_wall_ms",
-        "slices",
+        "_cluster_key", "_coordinator", "_is_busy", "_now", "_out", "_pages",
+        "_parts", "_reads", "_replica", "_slices",
+        "_throttled_until", "_unread", "_waiting", "_wall_ms",
     )  # fmt: skip
 
-    def __init__(self, replica: Replica, coordinator: Coordinator, *, cluster_key: bytes) -> None:
+    def __init__(
+        self, replica: Replica, coordinator: Coordinator, slices: SliceReader, *, cluster_key: bytes
+    ) -> None:
+        self._slices = slices
         self._replica = replica
-        self.slices = SliceReader(replica, self.on_response)
-        """Reads key ranges from the local store for scan coordinators, including this node."""
         self._coordinator = coordinator
         self._cluster_key = cluster_key
         self._pages: dict[ScanPage, None] = {}
@@ -113,7 +118,6 @@ class ScanCoordinator:
         """The keys that are waiting for a quorum read, because the replicas' scan responses
         disagree on them or show siblings.
         """
-        self._last_read = 0
         self._waiting: deque[ScanPage] = deque()
         """The scan pages whose next step is delayed in favor of other clients' requests."""
         self._throttled_until = Instant(0)
@@ -147,7 +151,7 @@ class ScanCoordinator:
                 self._round_trip_us(request),
             )
             if (refusal := self._refusal(request)) is not None:
-                self._out.pages.append((SessionId(event.session), refusal))
+                self._send(event.session, refusal)
                 continue
             self._pages[page] = None
             self._advance(page)
@@ -203,14 +207,8 @@ class ScanCoordinator:
         return request._replace(keyspace=now, r=now.r_for(request.r, before))
 
     def end(self, *, is_busy: bool) -> None:
-        """Finish an iteration of the node's loop: process finished quorum reads, time pages out,
-        and resume throttled pages.
-        """
+        """Finish an iteration of the node's loop: time pages out, and resume throttled ones."""
         self._is_busy = is_busy
-        while results := self._out.clients.pop(INSIDE, None):
-            for result in results:
-                self._on_read(result)
-            self._coordinator.end()
         for page in [page for page in self._pages if page.ends_at <= self._now]:
             page.failure = self._failed(page.request, ErrorCode.TIMEOUT, "the deadline passed")
             self._answer(page)
@@ -290,7 +288,13 @@ class ScanCoordinator:
         result = failure or page.result(is_throttled=self._is_busy)
         if page.request.keyspace.max_bytes and not isinstance(result, Failure):
             self._coordinator.usage.on_page(page.session, page.request, result)
-        self._out.pages.append((SessionId(page.session), result))
+        self._send(page.session, result)
+
+    def _send(self, session: int, result: ListResult | Failure) -> None:
+        if session == INTERNAL:
+            self._coordinator.internal.results.append(result)
+        else:
+            self._out.pages.append((SessionId(session), result))
 
     def _drop_parts(self, page: ScanPage) -> None:
         for part in page.parts:
@@ -326,7 +330,7 @@ class ScanCoordinator:
         unavailable = {*self._coordinator.suspects, *part.failed}
         slice_request = page.request_for(part, node, unavailable=unavailable)
         if node == self._replica.number:
-            self.slices.on_request(node, slice_request, self._out)
+            self._slices.on_request(node, slice_request, self._out)
         else:
             self._out.send(node, slice_request)
 
@@ -448,11 +452,11 @@ class ScanCoordinator:
             page = self._page_of(part)
             if page is None or part.rows is None or key not in part.rows:
                 continue
-            self._last_read += 1
-            self._reads[self._last_read] = (part, key)
+            read_id = self._coordinator.internal.expect(self._on_read)
+            self._reads[read_id] = (part, key)
             request = page.request
             get = ClientGet(
-                self._last_read,
+                read_id,
                 key,
                 request.keyspace,
                 request.r,
@@ -463,7 +467,7 @@ class ScanCoordinator:
                 with_header=not is_entry(key),
                 scope=request.scope,
             )
-            self._coordinator.on_get(INSIDE, get)
+            self._coordinator.on_get(INTERNAL, get)
 
     def _on_read(self, result: Result) -> None:
         part, key = self._reads.pop(result.id)

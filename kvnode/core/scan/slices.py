@@ -13,11 +13,11 @@ concurrent requests is bounded.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
 from typing import cast
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.constants import (
     SLICE_BYTES,
     SLICE_KEYS,
@@ -25,6 +25,8 @@ from kvnode.core.constants import (
     SLICE_TREE_CHECK,
     SLICES_MAX,
 )
+from kvnode.core.jobs.runner import Runner, TaskGroup
+from kvnode.core.jobs.steps import Sleep, Steps
 from kvnode.core.keys import (
     StorageKey,
     has_head,
@@ -36,10 +38,9 @@ from kvnode.core.keys import (
     partition_bounds,
     sort_part_at,
 )
-from kvnode.core.messages import NodeNumber, Outbox, Scan, Scanned, Status
+from kvnode.core.messages import NodeNumber, Outbox, Status
 from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any, xor_of
 from kvnode.core.replica.replica import Replica
-from kvnode.core.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.scan.merging import digest_of
 from kvnode.core.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse, refuse_slice
@@ -53,28 +54,16 @@ _TOKEN_BYTES = 8
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
-    __slots__ = ("_checks", "_in_flight", "_replica", "_respond_locally")
+    __slots__ = ("_replica", "_runner", "_tasks")
 
-    def __init__(
-        self, replica: Replica, respond_locally: Callable[[NodeNumber, SliceResponse], None]
-    ) -> None:
-        """Create the reader. It passes a response to `respond_locally` if this node is itself the
-        scan's coordinator.
-        """
-        self._replica = replica
-        self._respond_locally = respond_locally
-        self._in_flight: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse | None]] = {}
-        """For each outstanding store scan, by id: the requesting node, the part of its request that
-        is still to be read, and the response collected so far, if any.
-        """
-        self._checks: dict[int, TreeCheck] = {}
-        """The comparisons with the hash trees that wait for a store scan, by the scan's id."""
+    def __init__(self, replica: Replica, runner: Runner) -> None:
+        self._replica, self._runner = replica, runner
+        self._tasks: TaskGroup[object] = TaskGroup(runner)
 
     def on_request(self, peer: NodeNumber, request: SliceRequest, out: Outbox) -> None:
         """Start reading a key range from the local store for a scan's coordinator."""
         bits = self._replica.topology.partition_bits
-        is_crowded = len(self._in_flight) + len(self._checks) >= SLICES_MAX
-        if not 0 <= request.partition < 1 << bits or is_crowded:
+        if not 0 <= request.partition < 1 << bits or len(self._tasks) >= SLICES_MAX:
             out.send(peer, refuse_slice(request, Status.REFUSED_LOAD))
             return
         first, last = partition_bounds(request.partition, bits)
@@ -82,88 +71,60 @@ class SliceReader:
         start, end = max(first, span.start), min(span.end or last or b"", last or span.end)
         if (start, end, limit) != (span.start, span.end, request.limit):
             request = request._replace(span=span._replace(start=start, end=end), limit=limit)
-        if check := TreeCheck.begin(peer, request, self._replica.trees, bits):
-            self._continue_check(check, out)
-        else:
-            self._scan(peer, request, None, out)
+        self._tasks.start(object(), self._serve(peer, request))
 
-    def on_scanned(self, event: Scanned, out: Outbox) -> None:
-        """Handle records read from the store: either continue reading, or send the response to the
-        coordinator once those records are durable.
-        """
-        if check := self._checks.pop(event.id, None):
-            self._on_edge(check, event, out)
-            return
-        peer, request, before = self._in_flight.pop(event.id)
-        if event.pairs is None:
-            out.send(peer, refuse_slice(request, Status.ABSTAINED))
-            return
-        is_whole = not event.is_cut and is_end(event.pairs, min(request.limit, SLICE_STEP))
-        response = slice_of(request, event.pairs, self._status(request), is_whole=is_whole)
-        result = response if before is None else _joined(before, response)
-        span, place, limit = request.span, response.place, request.limit - response.examined
-        # Read on, unless the range, the record limit or the byte limit is exhausted.
-        if place and limit > 0 and place == _position_after(event.pairs[-1][0], span):
-            max_bytes = request.max_bytes - sum(map(len, response.records))
+    def _serve(self, peer: NodeNumber, request: SliceRequest) -> Steps[None]:
+        span = request.span
+        if self._is_confirmed_by_trees(request):
+            response = refuse_slice(request, self._status(request))._replace(digest=request.xor)
+            is_dirty = self._replica.has_dirty_in(span.start, span.end)
+        else:
+            response = yield from self._read(request)
+            is_dirty = self._replica.has_dirty(response.keys)
+            if request.is_digest_only:
+                response = _digest_only(response)
+            elif response.xor and response.examined < SLICE_TREE_CHECK:
+                response = response._replace(xor=0)
+        self._runner.tick.out.send(peer, response, durable=is_dirty)
+
+    def _is_confirmed_by_trees(self, request: SliceRequest) -> bool:
+        """Return whether the hash trees show that the range is the one that the request names."""
+        trees, bits = self._replica.trees, self._replica.topology.partition_bits
+        if (check := TreeCheck.begin(request, trees, bits)) is None:
+            return False
+        keyspace = keyspace_of_head(request.span.head)
+        for start, end in check.edges:
+            page = self._runner.store.scan(
+                Family.RECORDS, start, end, SLICE_STEP, keyspace=keyspace
+            )
+            if not page.is_last:
+                return False
+            check.xor ^= xor_of_records(page.pairs)
+        return check.is_confirmed(trees)
+
+    def _read(self, request: SliceRequest) -> Steps[SliceResponse]:
+        """Read a step in each turn, until the range, the record limit or the byte limit ends."""
+        # The store's keyspace index can only skip whole tokens (key hashes). All entries of a
+        # collection share one token, so the index cannot help there.
+        keyspace = b"" if _is_one_token(request.span) else keyspace_of_head(request.span.head)
+        result = None
+        while True:
+            span = request.span
+            pairs, is_last = self._runner.store.scan(
+                Family.RECORDS, span.start, span.end or None, min(request.limit, SLICE_STEP),
+                is_reverse=span.is_reverse, keyspace=keyspace,
+            )  # fmt: skip
+            step = slice_of(request, pairs, self._status(request), is_whole=is_last)
+            result = step if result is None else _joined(result, step)
+            place, limit = step.place, request.limit - step.examined
+            if not (place and limit > 0 and place == _position_after(pairs[-1][0], span)):
+                return result
+            max_bytes = request.max_bytes - sum(map(len, step.records))
             request = request._replace(span=span.after(place), limit=limit, max_bytes=max_bytes)
-            self._scan(peer, request, result, out)
-            return
-        # Delay the response until the write-ahead log is synced only if one of its keys has an
-        # unsynced write, which is rare.
-        is_dirty = self._replica.has_dirty(result.keys)
-        if request.is_digest_only:
-            result = _digest_only(result)
-        elif result.xor and result.examined < SLICE_TREE_CHECK:
-            result = result._replace(xor=0)
-        self._respond(peer, result, out, is_dirty=is_dirty)
+            yield Sleep()
 
     def _status(self, request: SliceRequest) -> Status:
         return Status.DONE if self._replica.proofs.is_proven(request.partition) else Status.UNPROVEN
-
-    def _respond(
-        self, peer: NodeNumber, response: SliceResponse, out: Outbox, *, is_dirty: bool
-    ) -> None:
-        if is_dirty or peer != self._replica.number:
-            out.send(peer, response, durable=is_dirty)
-        else:
-            self._respond_locally(peer, response)
-
-    def _continue_check(self, check: TreeCheck, out: Outbox) -> None:
-        """Read the next edge of the range, or else compare the result with the request's."""
-        request, span = check.request, check.request.span
-        if check.edges:
-            number, (start, end) = (
-                self._replica.request_ids.next(CLIENT_SCAN_TAG),
-                check.edges.pop(),
-            )
-            self._checks[number] = check
-            keyspace = keyspace_of_head(span.head)
-            out.scans.append(Scan(number, Family.RECORDS, start, end, SLICE_STEP, False, keyspace))
-        elif check.is_confirmed(self._replica.trees):
-            response = refuse_slice(request, self._status(request))._replace(digest=request.xor)
-            is_dirty = self._replica.has_dirty_in(span.start, span.end)
-            self._respond(check.peer, response, out, is_dirty=is_dirty)
-        else:
-            self._scan(check.peer, request, None, out)
-
-    def _on_edge(self, check: TreeCheck, event: Scanned, out: Outbox) -> None:
-        if event.pairs is None or event.is_cut or not is_end(event.pairs, SLICE_STEP):
-            self._scan(check.peer, check.request, None, out)
-            return
-        check.xor ^= xor_of_records(event.pairs)
-        self._continue_check(check, out)
-
-    def _scan(
-        self, peer: NodeNumber, request: SliceRequest, before: SliceResponse | None, out: Outbox
-    ) -> None:
-        number, span = self._replica.request_ids.next(CLIENT_SCAN_TAG), request.span
-        self._in_flight[number] = (peer, request, before)
-        limit, end = min(request.limit, SLICE_STEP), span.end or None
-        # The store's keyspace index can only skip whole tokens (key hashes). All entries of a
-        # collection share one token, so the index cannot help there.
-        keyspace = b"" if _is_one_token(span) else keyspace_of_head(span.head)
-        scan = Scan(number, Family.RECORDS, span.start, end, limit, span.is_reverse, keyspace)
-        out.scans.append(scan)
 
 
 def _is_one_token(span: KeyRange) -> bool:

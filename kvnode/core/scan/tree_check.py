@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvnode.core.keys import StorageKey, partition_bounds
-from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.leaves import LEAVES, fingerprint_of_any, xor_of
 from kvnode.core.scan_messages import SliceRequest
@@ -37,19 +36,16 @@ def xor_of_records(pairs: Sequence[tuple[bytes, bytes]]) -> int:
 class TreeCheck:
     """One comparison of a request's `xor` with the local records."""
 
-    peer: NodeNumber
     request: SliceRequest
     leaves: range
     """The leaves that lie entirely within the request's range."""
     edges: list[tuple[bytes, bytes]]
-    """The rest of the range that has not been read yet, as (start, end)."""
+    """The rest of the range, as (start, end)."""
     xor: int = 0
     """The XOR over the edges that have been read."""
 
     @classmethod
-    def begin(
-        cls, peer: NodeNumber, request: SliceRequest, trees: HashTrees, bits: int
-    ) -> TreeCheck | None:
+    def begin(cls, request: SliceRequest, trees: HashTrees, bits: int) -> TreeCheck | None:
         """Return the check for a request, or None if the trees cannot answer it."""
         partition, (start, end) = request.partition, request.span[:2]
         _, last = partition_bounds(partition, bits)
@@ -62,7 +58,7 @@ class TreeCheck:
             return None
         low, high = trees.leaf_bounds(partition, first, stop - 1)
         edges = [(start, low), (high or b"", end)]
-        return cls(peer, request, range(first, stop), [(a, b) for a, b in edges if a < b])
+        return cls(request, range(first, stop), [(a, b) for a, b in edges if a < b])
 
     def is_confirmed(self, trees: HashTrees) -> bool:
         """Return whether the local records equal the other replica's. All edges must be read."""

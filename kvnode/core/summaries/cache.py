@@ -9,14 +9,18 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import NamedTuple
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import Registry, Service, Tick
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.service import Service
+from kvnode.core.jobs.steps import (
+    Sleep,
+    Steps,
+    Until,
+)
 from kvnode.core.key_ranges import behind_all
 from kvnode.core.keys import Partition, StorageKey, sort_part_at
-from kvnode.core.messages import Instant, Scan, Scanned
 from kvnode.core.pacing import page_rests_until
 from kvnode.core.replica.replica import Replica
 from kvnode.core.summaries.summary import Answer, PlaceOf, Question, Summary
@@ -29,11 +33,6 @@ SUMMARY_SLICE = 512
 """The most records that one turn adds to a summary that is being built."""
 
 
-class _Slice(NamedTuple):
-    summary: Summary
-    began: Instant
-
-
 class SummaryCache(Service):
     """The summaries of one node, by the prefix of their members' storage keys."""
 
@@ -41,14 +40,12 @@ class SummaryCache(Service):
     needs_disk_space = False
     key_mark: bytes = MEMBER_MARK
 
-    def __init__(self, registry: Registry, replica: Replica, most_bytes: int) -> None:
-        super().__init__(registry)
+    def __init__(self, runner: Runner, replica: Replica, most_bytes: int) -> None:
+        super().__init__(runner)
         self._replica, self._most_bytes = replica, most_bytes
         self._summaries: OrderedDict[bytes, Summary] = OrderedDict()
         self._unbuilt: OrderedDict[bytes, Summary] = OrderedDict()
         """The summaries that wait for their next slice."""
-        self._slice: _Slice | None = None
-        self._rests_until = Instant(0)
         self.size = 0
         """The memory of all summaries in bytes."""
         replica.observers.append(self)
@@ -80,38 +77,28 @@ class SummaryCache(Service):
         summary = Summary(prefix, watermark, place_of, is_ordered=question.needs_order)
         self._summaries[prefix] = self._unbuilt[prefix] = summary
         self._account(summary, 0)
-        self._registry.wake()
+        self.runner.wake()
         return None
 
     # ---- building --------------------------------------------------------------------------
 
-    def next_wake(self) -> Instant | None:
-        """Return when the next slice is due."""
-        return self._rests_until if self._unbuilt and self._slice is None else None
+    def run(self) -> Steps[None]:
+        """Add one slice in each turn to the summary that has waited longest."""
+        while True:
+            yield Until(lambda: self._unbuilt)
+            self._add_slice(self._unbuilt.popitem(last=False)[1])
+            began = self.now
+            yield Sleep()
+            if self.tick.is_busy:
+                yield Sleep(page_rests_until(began, self.now))
 
-    def on_time(self, tick: Tick) -> None:
-        """Request the next slice if it is due."""
-        if self._unbuilt and self._slice is None and tick.now >= self._rests_until:
-            prefix, summary = self._unbuilt.popitem(last=False)
-            self._slice = _Slice(summary, tick.now)
-            start, end = summary.begin_slice(), behind_all(prefix)
-            tick.out.scans.append(Scan(self._new_id(), Family.RECORDS, start, end, SUMMARY_SLICE))
-
-    def on_scanned(self, event: Scanned, tick: Tick) -> None:
-        """Add a slice to its summary, unless that has been discarded meanwhile."""
-        assert self._slice is not None
-        (summary, began), self._slice = self._slice, None
-        if tick.is_busy:
-            self._rests_until = page_rests_until(began, tick.now)
-        if self._summaries.get(summary.prefix) is not summary:
-            return
-        if (pairs := event.pairs) is None:
-            self._discard(summary.prefix)
-            return
-        size = summary.size
+    def _add_slice(self, summary: Summary) -> None:
+        assert summary.cursor is not None
+        size, end = summary.size, behind_all(summary.prefix)
         try:
-            summary.end_slice(pairs, is_last=not event.is_cut and is_end(pairs, SUMMARY_SLICE))
+            summary.add_page(self.store.scan(Family.RECORDS, summary.cursor, end, SUMMARY_SLICE))
         except DamagedRecord:
+            self.size += summary.size - size
             self._discard(summary.prefix)  # A read or the scrub reports and repairs the record.
             return
         if summary.cursor is not None:

@@ -10,13 +10,14 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import NamedTuple
 
 import mmh3
 from sortedcontainers import SortedList
 
 from kvnode.core.keys import StorageKey
+from kvnode.core.local_store import Page
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.record import decode, visible_value
 from kvnode.core.versions.resolve import decide
@@ -64,7 +65,7 @@ class Summary:
     """
 
     __slots__ = (
-        "_changed", "_fingerprint", "_order", "_place_of", "_total", "cursor", "ordered_size",
+        "_fingerprint", "_order", "_place_of", "_total", "cursor", "ordered_size",
         "prefix", "watermark",
     )  # fmt: skip
 
@@ -78,9 +79,6 @@ class Summary:
         """The memory that the summary needs, or would need, with its order."""
         self._total = self._fingerprint = 0
         self._order = SortedList() if is_ordered else None
-        self._changed: dict[bytes, bytes | None] | None = None
-        """While a slice is being read, the current places of the records that it may have missed.
-        """
 
     @property
     def is_ordered(self) -> bool:
@@ -114,21 +112,11 @@ class Summary:
             return Answer(self._fingerprint, len(ranks), None)
         return Answer(self._fingerprint, len(ranks), order[ranks[position]])
 
-    def begin_slice(self) -> bytes:
-        """Return the key from which to read the store for `end_slice`."""
-        assert self.cursor is not None
-        self._changed = {}
-        return self.cursor
-
-    def end_slice(self, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool) -> None:
-        """Add the records that the store had at some time since `begin_slice`."""
-        assert self._changed is not None
-        places = {key: self._place_in(StorageKey(key), data) for key, data in pairs} | self._changed
-        self._changed = None
-        self.cursor = cursor = None if is_last else pairs[-1][0] + b"\0"
-        for key, place in places.items():
-            if cursor is None or key < cursor:
-                self._count(place, 1)
+    def add_page(self, page: Page) -> None:
+        """Add the records that a scan from `cursor` has just returned."""
+        for key, data in page.pairs:
+            self._count(self._place_in(StorageKey(key), data), 1)
+        self.cursor = page.next
 
     def change(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
         """Follow the replacement of a member's record."""
@@ -137,8 +125,6 @@ class Summary:
             if before != after:
                 self._count(before, -1)
                 self._count(after, 1)
-        elif self._changed is not None:
-            self._changed[key] = self._place_in(key, new)
 
     def _count(self, place: bytes | None, change: int) -> None:
         if place is None:

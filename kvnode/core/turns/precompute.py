@@ -11,9 +11,8 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress
 
-from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientOps, Event, PeerRequests
+from kvnode.core.messages import ClientOps, Event, PeerRequests, Resume
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.record import (
     DamagedRecord,
@@ -56,20 +55,15 @@ def precompute(
             for write in event.writes:
                 if write.key == key and max(size, len(write.record)) >= least:
                     replica.precompute_write(write, held)
-        elif isinstance(event, BackgroundResponses):
+        elif isinstance(event, Resume) and event.incoming:
             _precompute_streamed(replica, event, key, least)
 
 
-def _precompute_streamed(
-    replica: Replica, event: BackgroundResponses, key: StorageKey, least: int
-) -> None:
-    for response in event.responses:
-        if isinstance(response, KeysResponse) and response.records:
-            at = bisect_left(response.keys, key)
-            is_there = at < len(response.records) and response.keys[at] == key
-            if is_there and len(response.records[at]) >= least:
-                with suppress(DamagedRecord):
-                    replica.precomputed.work(decode, key, response.records[at])
+def _precompute_streamed(replica: Replica, event: Resume, key: StorageKey, least: int) -> None:
+    at = bisect_left(event.keys, key)
+    if at < len(event.keys) and event.keys[at] == key and len(event.incoming[at]) >= least:
+        with suppress(DamagedRecord):
+            replica.precomputed.work(decode, key, event.incoming[at])
 
 
 def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: bytes) -> None:

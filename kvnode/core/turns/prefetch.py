@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvnode.core.background_messages import BackgroundRequests, BackgroundResponses
+from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.codes import NEW_WRITES
 from kvnode.core.conditional.round import Phase
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import hint_key
-from kvnode.core.jobs.service import Message, Registry
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -22,10 +21,9 @@ from kvnode.core.messages import (
     Event,
     PeerReplies,
     PeerRequests,
-    Scanned,
+    Resume,
 )
 from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.quorum.operations import OPERATION_ID_MAX
 
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
@@ -45,14 +43,11 @@ class PrefetchKeys(NamedTuple):
 class PrefetchPlanner:
     """Determines which stored records, hints and tombstone entries a batch of events needs."""
 
-    __slots__ = ("_coordinator", "_fallback", "_jobs", "_services")
+    __slots__ = ("_coordinator", "_fallback", "_jobs")
 
-    def __init__(
-        self, coordinator: Coordinator, fallback: Fallback, services: Registry, jobs: Supervisor
-    ) -> None:
+    def __init__(self, coordinator: Coordinator, fallback: Fallback, jobs: Supervisor) -> None:
         self._coordinator = coordinator
         self._fallback = fallback
-        self._services = services
         self._jobs = jobs
 
     def plan(self, events: Sequence[Event]) -> PrefetchKeys:
@@ -60,32 +55,25 @@ class PrefetchPlanner:
         keys: dict[StorageKey, None] = {}
         hints: dict[bytes, None] = {}
         tombstones: dict[StorageKey, None] = {}
-        others: list[Message] = []
+        background: list[StorageKey] = []
         for event in events:
             if isinstance(event, PeerRequests):
                 self._plan_requests(event, keys, hints, tombstones)
             elif isinstance(event, ClientOps):
                 self._plan_operations(event, keys, hints)
             elif isinstance(event, PeerReplies):
-                others += event.reads
                 for key in filter(None, map(self._coordinator.key_awaiting, event.reads)):
                     keys[key] = tombstones[key] = None
                 if self._coordinator.conditional.queues.rounds:
                     self._plan_next_rounds(event, keys)
             elif isinstance(event, BackgroundRequests):
-                others += event.requests
-            elif isinstance(event, BackgroundResponses):
-                others += event.responses
-            elif isinstance(event, Scanned):
-                others.append(event)
-        for message in others:
-            service = self._services.by_request_type.get(type(message))
-            if service is None and message.id > OPERATION_ID_MAX:
-                service = self._services.owner_of(message.id)
-            if service and (needs := self._jobs.run(service.job, service.needs, message)):
-                keys |= dict.fromkeys(needs.records)
-                hints |= dict.fromkeys(needs.hints)
-                tombstones |= dict.fromkeys(needs.tombstones)
+                for request in event.requests:
+                    background += self._jobs.keys_for(request)
+            elif isinstance(event, Resume):
+                background += event.keys
+                tombstones |= dict.fromkeys(event.keys if event.with_traces else ())
+        if background:
+            keys |= dict.fromkeys(background)
         return _new(PrefetchKeys, ([*keys], [*hints], [*tombstones]))
 
     def _plan_next_rounds(self, event: PeerReplies, keys: dict[StorageKey, None]) -> None:

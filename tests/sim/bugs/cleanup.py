@@ -29,7 +29,7 @@ def _no_grace_period():
 @mutant("hints", breaks="13-increment-stays")
 def _ignores_hints():
     """A counter is folded while a fallback node holds a hint for it."""
-    return [(cleanup.RecordCleanup, "_are_hints_delivered", lambda self: True)]
+    return [(cleanup.RecordCleanup, "_are_hints_delivered", lambda *_: True)]
 
 
 @mutant("replicas", breaks="13-increment-stays")

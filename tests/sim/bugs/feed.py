@@ -115,7 +115,7 @@ def _shards():
 @mutant("no expiry scan", breaks="15-equals-store")
 def _expiry_scan():
     """A value expires without an entry."""
-    return _without_entries(ExpiryScan, "on_scanned")
+    return _without_entries(ExpiryScan, "_fire")
 
 
 @mutant("expiry by the local clock", breaks="15-equals-store")
@@ -298,22 +298,7 @@ def _store_copies():
 
 def _copies_without(bound):
     """Return a patch with which a departing member ignores one bound on the size of a copy."""
-    on_scanned, scan = JournalHandoff.on_scanned, JournalHandoff._scan
-
-    def unbounded(self, event, tick):
-        # Only the copy grows. Each scan keeps its limit, which has a check of its own.
-        limit, scans, is_end = handoff.READ_BLOCKS, [], handoff.is_end
-        with (
-            patch.multiple(
-                handoff, is_end=lambda pairs, _: is_end(pairs, limit), **{bound: 1 << 40}
-            ),
-            patch.object(JournalHandoff, "_scan", lambda *args: scans.append(args)),
-        ):
-            on_scanned(self, event, tick)
-        for args in scans:
-            scan(*args)
-
-    return [(JournalHandoff, "on_scanned", unbounded)]
+    return [(handoff, bound, 1 << 40)]
 
 
 @mutant("copies of any number of blocks", breaks="9-turns-are-bounded")

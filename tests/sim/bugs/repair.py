@@ -11,12 +11,11 @@ from kvnode.core.antientropy import tree_rebuild
 from kvnode.core.antientropy.exchange_runner import ExchangeRunner
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.hints import Hints
+from kvnode.core.jobs.steps import Steps
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientWrite,
-    Instant,
     NodeNumber,
-    Outbox,
 )
 from kvnode.core.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.quorum.write_op import WriteOp
@@ -119,14 +118,13 @@ def _aborted_exchange_counts() -> Sequence[Place]:
 @mutant("hint deleted before its acknowledgement", breaks="1-hint-kept", seed=2)
 def _hint_deleted_early() -> Sequence[Place]:
     """A hint is deleted when it is sent, instead of when the target replica acknowledges it."""
-    begin = Handoff._begin
+    start = Handoff._start
 
-    def broken(self: Handoff, request: Any) -> int:
-        number = begin(self, request)
-        self._hints.on_delivered(request.name, number)
-        return number
+    def broken(self: Handoff, name: bytes, *more: Any) -> None:
+        start(self, name, *more)
+        self._hints.on_delivered(name, [*self._requests][-1])
 
-    return [(Handoff, "_begin", broken)]
+    return [(Handoff, "_start", broken)]
 
 
 @mutant("an old hint dropped without a check", breaks="1-hint-kept", seed=6)
@@ -135,13 +133,11 @@ def _old_hint_dropped() -> Sequence[Place]:
     its write.
     """
 
-    def broken(
-        self: Handoff, name: bytes, hint: Any, walk: Any, deadline: Instant, out: Outbox
-    ) -> None:
-        self._hints.note_sent(name, 1)
-        self._hints.give_up(name, 1)
+    def broken(self: Handoff, *_: Any) -> Steps[bool]:
+        yield from ()
+        return True
 
-    return [(Handoff, "_check_expired", broken)]
+    return [(Handoff, "_is_stored_elsewhere", broken)]
 
 
 @mutant("hints exceed their size limit", breaks="9-within-bounds", seed=2)

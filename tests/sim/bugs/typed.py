@@ -71,7 +71,7 @@ def _no_grace_period():
 @mutant("sweep despite hints", breaks="14-deleted-stays-deleted")
 def _ignores_hints():
     """A key is swept while a fallback node holds a hint for a member."""
-    return [(cleanup.RecordCleanup, "_are_hints_delivered", lambda self: True)]
+    return [(cleanup.RecordCleanup, "_are_hints_delivered", lambda *_: True)]
 
 
 @mutant("sweep of two replicas", breaks="14-deleted-stays-deleted")

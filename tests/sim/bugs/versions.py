@@ -8,12 +8,12 @@ from typing import Any
 
 from kvnode.core.background_messages import Fence
 from kvnode.core.conflicts.pruning import Pruner
-from kvnode.core.conflicts.settlement import Settlement, SettlementStage
+from kvnode.core.conflicts.settlement import Settlement
+from kvnode.core.jobs.steps import Steps
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
-    Outbox,
     ReplicaReadReply,
     ReplicaWrite,
     ReplicaWriteReply,
@@ -27,7 +27,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.versions import merge, resolve
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vote, find, with_vote
 from kvnode.core.versions.record import DamagedRecord, decode, encode
-from kvnode.core.versions.resolve import Decision, SettlementDecision
+from kvnode.core.versions.resolve import Decision
 from kvnode.core.writes.touch import Touch
 from tests.sim.bugs.planted import Place, everywhere, mutant
 
@@ -149,12 +149,11 @@ def _pruned_without_logging() -> Sequence[Place]:
     conflict log.
     """
 
-    def broken(self: Settlement, verdict: SettlementDecision, time_ms: int, out: Outbox) -> None:
-        self._verdict = verdict
-        self._prune(out)
-        assert self.stage is SettlementStage.PRUNING
+    def broken(self: Settlement, *_: Any) -> Steps[bool]:
+        yield from ()
+        return True
 
-    return [(Settlement, "log", broken)]
+    return [(Settlement, "_log", broken)]
 
 
 @mutant("settling without the fence", breaks="1-pruned-as-told", seed=175)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 
 from kvnode.core.batch import Family
-from kvnode.core.integrity.recovery import RecordRecovery
+from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
 from tests.sim.checks.history import OK, Read
@@ -176,26 +176,24 @@ def read_from_all(world: Cluster, reader: Client, keyspace: str, key: bytes) -> 
     recovered = sum(each.recovered for each in _recoveries(world))
     level = "global" if world.born.regions else ""
     read = reader.get(key, keyspace=keyspace, r=n, consistency=level, explain=True)
-    found = sum(each.damaged + each.recovered for each in _recoveries(world))
+    found = sum(len(each.damaged) + each.recovered for each in _recoveries(world))
     if read.outcome != OK and found > recovered:
         wait_until(world, lambda: _describe_damage(world), "8-nothing-waits")
         read = reader.get(key, keyspace=keyspace, r=n, consistency=level, explain=True)
     return read
 
 
-def _recoveries(world: Cluster) -> list[RecordRecovery]:
+def _recoveries(world: Cluster) -> list[Integrity]:
     """Return each running node's component that recovers damaged records."""
     incarnations = [host.incarnation for host in world.hosts.values()]
-    return [
-        incarnation.integrity.recovery for incarnation in incarnations if incarnation is not None
-    ]
+    return [incarnation.integrity for incarnation in incarnations if incarnation is not None]
 
 
 def _describe_damage(world: Cluster) -> str:
     """Describe the nodes that have damaged records to recover, or return "" if none has."""
     incarnations = {number: host.incarnation for number, host in world.hosts.items()}
     damaged = {
-        n: incarnation.integrity.recovery.damaged
+        n: len(incarnation.integrity.damaged)
         for n, incarnation in incarnations.items()
         if incarnation is not None
     }

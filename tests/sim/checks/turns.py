@@ -3,7 +3,7 @@
 The bounds depend on the turn's input, the operations in flight and `Limits`, never on the number of
 stored records.
 
-- 9-turns-are-bounded: keys fetched, entries written, messages sent, scans requested, and the size
+- 9-turns-are-bounded: keys fetched, entries written, messages sent, entries scanned, and the size
   of each part of a journal that a departing member sends.
 - 9-within-bounds: the size of each queue after every turn.
 
@@ -13,20 +13,21 @@ The checks do not affect the simulation, and do not measure time. Busy loops are
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from kvnode.core.background_messages import (
     BackgroundRequests,
     BackgroundResponses,
+    KeepLosers,
     KeysResponse,
     LogLosers,
 )
 from kvnode.core.batch import Family
-from kvnode.core.conflicts.log_handoff import LogHandoff
-from kvnode.core.constants import LOG_HANDOFF_ENTRIES, OWN_WRITES_MAX, SETTLING_KEYS_MAX
+from kvnode.core.constants import OWN_WRITES_MAX, SETTLING_KEYS_MAX
 from kvnode.core.journal.responder import DECODED_BYTES, READ_BLOCKS
 from kvnode.core.journal_messages import JournalCopy
 from kvnode.core.keys import StorageKey
+from kvnode.core.local_store import TURN_PAIRS
 from kvnode.core.messages import (
     ClientOps,
     ConflictsRestored,
@@ -36,7 +37,7 @@ from kvnode.core.messages import (
     Outbox,
     PeerReplies,
     PeerRequests,
-    Scanned,
+    Resume,
 )
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
@@ -44,9 +45,7 @@ from kvnode.core.settings import Limits
 from tests.sim.checks.story import Broken
 
 _SLICE_MAX = 512
-"""The maximum number of entries that one scan may request, or one response may list."""
-_SCANS = 6
-"""The kinds of scan that any turn may start, in addition to one hint scan per node."""
+"""The maximum number of entries that one scan may return, or one response may list."""
 _ENTRIES = 8
 """The entries allowed per operation (in all families), and per partition (for hash trees).
 
@@ -54,8 +53,8 @@ Floors have their own bound, per partition and incarnation, since a reset remove
 """
 
 
-def items_of(events: Iterable[Event], node: Node | None = None) -> int:
-    """Count the input items in some events: requests, responses, scanned entries and the rest.
+def items_of(events: Iterable[Event]) -> int:
+    """Count the input items in some events: requests, responses, fetched keys and the rest.
 
     Each losing sibling to log counts as one item, and so does each streamed record.
     """
@@ -72,6 +71,9 @@ def items_of(events: Iterable[Event], node: Node | None = None) -> int:
                 count += sum(
                     len(query.losers) for query in event.requests if type(query) is LogLosers
                 )
+                count += sum(
+                    len(query.entries) for query in event.requests if type(query) is KeepLosers
+                )
             case BackgroundResponses():
                 count += len(event.responses)
                 count += sum(
@@ -79,12 +81,8 @@ def items_of(events: Iterable[Event], node: Node | None = None) -> int:
                     for response in event.responses
                     if type(response) is KeysResponse
                 )
-            case Scanned(number, pairs):
-                # Handed-off conflict log entries that the scan does not find are written.
-                owner = node and node.background.registry.owner_of(number)
-                count += 1 + (
-                    LOG_HANDOFF_ENTRIES if type(owner) is LogHandoff else len(pairs or ())
-                )
+            case Resume():
+                count += 1 + len(event.keys)
             case ConflictsRestored():
                 count += 1 + len(event.entries)
             case _:
@@ -135,6 +133,7 @@ def check_turn(
     copied: int,
     waiting: int,
     fetched: int,
+    scans: Sequence[int] = (),
     limits: Limits,
     topology: Topology,
     incarnations: int,
@@ -147,12 +146,13 @@ def check_turn(
         copied: The journal blocks in its input (`copied_blocks`). Each allows one entry.
         waiting: The operations in flight, all of which a peer's state change may affect.
         fetched: The number of keys that it fetched.
+        scans: The number of entries that each of its scans returned.
         limits: The node's limits.
         topology: The node's topology.
         incarnations: The number of incarnations started so far, over all nodes.
     """
     nodes, out = len(topology.members), turn.out
-    work = items + waiting + 2
+    work = items + waiting + sum(scans) + 2
     if out.peers or out.held_peers:
         windows = limits.exchange_window + limits.settle_window + limits.hint_window
         sent = sum(map(len, out.peers.values())) + sum(map(len, out.held_peers.values()))
@@ -167,10 +167,10 @@ def check_turn(
         _hold("floors written", node_clock, (1 + incarnations) * topology.partitions)
     if fetched:
         _hold("keys fetched", fetched, 2 * items * nodes + _SLICE_MAX)
-    if out.scans:
-        _hold("slices asked for", len(out.scans), items + _SCANS + nodes)
-    for scan in out.scans:
-        _hold("entries of a slice", scan.limit, _SLICE_MAX)
+    if scans:
+        # The task that fills the turn may still read a page, and the two edges of a tree check.
+        _hold("entries scanned", sum(scans), TURN_PAIRS + 3 * _SLICE_MAX)
+        _hold("entries of a slice", max(scans), _SLICE_MAX)
 
 
 def check_queues(incarnation: Node, *, nodes: int, seed: int) -> None:
@@ -181,7 +181,7 @@ def check_queues(incarnation: Node, *, nodes: int, seed: int) -> None:
         ("operations", incarnation.coordinator.in_flight, limits.operations_in_flight),
         ("bytes of hints", in_hints, limits.hint_bytes),
         ("hints under way", incarnation.handoff.in_flight, limits.hint_window * nodes),
-        ("keys that are mended", len(upkeep.schedule.repairer._jobs), limits.exchange_window),
+        ("keys that are mended", upkeep.schedule.repairer.window.admitted, limits.exchange_window),
         ("conflicts that are settled", upkeep.settler.in_flight, limits.settle_window),
         ("conflicts watched", len(upkeep.settler._agreed), SETTLING_KEYS_MAX),
         ("own writes", len(incarnation.fallback._last_own), OWN_WRITES_MAX),

@@ -20,6 +20,7 @@ from kvclient.bounds import BOUNDS, Bounds
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.integrity import rollback
+from kvnode.core.jobs.steps import Sleep, Steps
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
@@ -543,7 +544,12 @@ def _floors_pass_only_what_came() -> list[Place]:
 
 
 def _looks_are_tried_at_once_again() -> list[Place]:
-    return [(Settler, "_lacks_us", lambda self: 0)]
+    def before(self: Settler) -> Steps[None]:
+        free_at = self._rate.reserve(self.now, 1, self._limits.settle_keys_per_s)
+        while self.now < free_at:
+            yield Sleep(self.now + 20_000)
+
+    return [(Settler, "_throttle", before)]
 
 
 def _start_numbers_tell_all() -> list[Place]:

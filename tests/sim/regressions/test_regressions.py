@@ -18,6 +18,7 @@ from kvnode.core.antientropy.responder import ExchangeResponder
 from kvnode.core.background_messages import TakeOver
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.integrity import rollback
+from kvnode.core.jobs.steps import Sleep, Steps
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.read import Effects, Phase, ReadOp
@@ -86,14 +87,11 @@ def _late_owners_wake_reads_for_good() -> list[Place]:
 
 
 def _settling_wakes_for_what_it_may_not_do() -> list[Place]:
-    on_time = Settler.on_time
+    def before(self: Settler) -> Steps[None]:
+        while not self.tick.is_time_sure:
+            yield Sleep(self.now)
 
-    def before(self: Settler, tick: Any) -> None:
-        on_time(self, tick)
-        if not tick.is_time_sure:
-            self._wakes_at = self._earliest()
-
-    return [(Settler, "on_time", before)]
+    return [(Settler, "await_sure_time", before)]
 
 
 def _a_life_knows_only_what_it_logged_itself() -> list[Place]:

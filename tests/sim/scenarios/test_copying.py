@@ -38,7 +38,7 @@ def test_wiped_node_is_refilled_by_streaming_while_clients_write(
     for key in KEYS[::3]:
         assert client.put(key, b"meanwhile").outcome == OK
     assert wiped.incarnation is not None
-    copies = wiped.incarnation.background.schedule.exchanges.copies
+    copies = wiped.incarnation.background.schedule.copies
     assert cluster.run(30 * S, until=lambda: wiped.incarnation.replica.is_proven)  # type: ignore[union-attr]
     assert copies.records > len(KEYS) // 4
     end_well(cluster, [("default", key) for key in KEYS])

@@ -84,7 +84,7 @@ def test_recreated_keyspace_neither_returns_nor_keeps_data_of_the_dropped_one(se
     assert remains(cluster) == ""
     assert entries(cluster, Family.RECORDS)  # of the current generation
     assert all(
-        host.incarnation is not None and host.incarnation.background.cleanup.next_wake() is None
+        host.incarnation is not None and not host.incarnation.background.cleanup._is_due
         for host in cluster.hosts.values()
     )
 

@@ -52,6 +52,8 @@ _HANG_US = 100_000
 """The interval at which a request to a hanging disk checks whether it may complete."""
 _WAKES = 20
 """The maximum number of timer-driven turns at one instant."""
+_TURNS = 5_000
+"""The same for all turns, which include those in which tasks continue."""
 _EXITS = (StorageError, ServeError, RestartRequired)
 """The errors with which a node may exit. Any other exception is a bug."""
 
@@ -268,6 +270,7 @@ class CheckedPump(Pump):
         """The topology at the end of the last turn. A newer one applies before a turn sees it."""
         self._first_queued: Event | None = None
         """The head of the backlog before this turn."""
+        self._turns_now = self._turned_us = 0
         self._woken_us = self._wakes = 0
         """When a timer last started a turn, and how many it had already started at that instant."""
 
@@ -301,6 +304,10 @@ class CheckedPump(Pump):
             self._woken_us = now
             if self._wakes > _WAKES:
                 self._broken("9-timers-rest", f"wakes again and again at {now} us")
+        self._turns_now = self._turns_now + 1 if self._turned_us == now else 0
+        self._turned_us = now
+        if self._turns_now > _TURNS:
+            self._broken("9-timers-rest", f"has turn after turn at {now} us")
         self._first_queued = self._backlog.first
         self.known_before = self._last_topology
         return super()._decide(now)
@@ -311,10 +318,22 @@ class CheckedPump(Pump):
         if first is not None and first is self._backlog.first:
             self._broken("9-heard-in-time", f"has no turn for {type(first).__name__}")
         waiting = node.coordinator.in_flight
-        turn = Node.apply(node, events, records, **more)
+        store, scans = node.runner.store, []
+        scan = store._scan
+
+        def counted(*arguments: Any, **options: Any) -> Any:
+            scans.append(len(pairs := scan(*arguments, **options)))
+            return pairs
+
+        store._scan = counted
+        try:
+            turn = Node.apply(node, events, records, **more)
+        finally:
+            store._scan = scan
         check_turn(
             turn,
-            items=items_of(events, node),
+            items=items_of(events),
+            scans=scans,
             copied=copied_blocks(events),
             waiting=waiting,
             fetched=len(records) + len(more["hints"]),

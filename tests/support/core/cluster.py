@@ -43,7 +43,7 @@ from kvnode.core.messages import (
     PeerDown,
     PeerMessage,
     PeerUp,
-    Scan,
+    Resume,
     SyncedUpTo,
     TopologyChanged,
 )
@@ -129,8 +129,8 @@ class Cluster:
         """The responses to the client's scans, oldest first."""
         self.changes: list[Any] = []
         """The responses to calls of the change feed, oldest first."""
-        self.scans: deque[tuple[int, Scan]] = deque()
-        """The store scans that the nodes are waiting for."""
+        self.resumes: deque[tuple[int, Resume]] = deque()
+        """The events with which the nodes' tasks continue."""
         self.decided: dict[int, Topology] = {}
         """The topologies that the nodes have agreed on, by epoch."""
         self._holds: Selector = nothing
@@ -221,14 +221,13 @@ class Cluster:
 
     def deliver(self) -> None:
         """Deliver the messages in flight, and those that they cause, without letting time pass."""
-        while self.network or self.scans:
+        while self.network or self.resumes:
             self.step()
 
     def step(self) -> None:
-        """Answer the oldest store scan or, if there is none, deliver the oldest message."""
-        if self.scans:
-            number, scan = self.scans.popleft()
-            self.turn(number, self[number].answer(scan))
+        """Let the oldest waiting task continue or, if there is none, deliver the oldest message."""
+        if self.resumes:
+            self.turn(*self.resumes.popleft())
             return
         envelope = self.network.popleft()
         if self._holds(*envelope):
@@ -328,7 +327,7 @@ class Cluster:
         self._post(number, turn.out.peers, turn.out.clients)
         self.pages += [page for _, page in turn.out.pages]
         self.changes += [page for _, page in turn.out.changes]
-        self.scans += [(number, scan) for scan in turn.out.scans]
+        self.resumes += [(number, event) for event in turn.out.resumes]
         self.on_turn(number, turn)
         if number in self._unsynced:
             self._unsynced[number].append(turn.out)
@@ -345,7 +344,7 @@ class Cluster:
         """Kill nodes. They lose their unsynced writes and their messages in flight."""
         self.stopped.update(numbers)
         self._lose(lambda sender, receiver, _: sender in numbers or receiver in numbers)
-        self.scans = deque(each for each in self.scans if each[0] not in numbers)
+        self.resumes = deque(each for each in self.resumes if each[0] not in numbers)
         for number in numbers:
             self._unsynced.pop(number, None)
             self[number].engine.crash()

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import Event, Instant, Scan, Scanned
+from kvnode.core.messages import Event, Instant
 from kvnode.core.node import Turn
 from kvnode.core.replica.conflict_log import ConflictLogEntry, decode_entry
 from kvnode.core.replica.replica import Replica
@@ -23,7 +23,7 @@ from kvnode.core.versions.record import decode
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
-from kvnode.storage.port import ReadFailure, StorageDamaged
+from kvnode.storage.port import ReadFailure
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.spaces import Space
 from tests.unit.core.builders import CLUSTER_KEY, KEY, NOW, WALL_MS
@@ -85,13 +85,6 @@ class Host:
         if turn.batch:
             self.engine.write(turn.batch)
         return turn
-
-    def answer(self, scan: Scan) -> Scanned:
-        """Return the event that answers a scan of the store."""
-        try:
-            return Scanned(scan.id, self.engine.spaces.answer(scan))
-        except StorageDamaged:
-            return Scanned(scan.id, None)
 
     def save_topology(self, topology: Topology) -> None:
         """Make a topology durable, as the runtime does before the node uses it."""

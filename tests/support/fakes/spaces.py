@@ -14,13 +14,12 @@ A change costs O(log n), and a scan O(log n + pairs).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, TypeAlias
 
 from sortedcontainers import SortedDict
 
 from kvnode.core.batch import Change, Family, Range
-from kvnode.core.messages import Scan
 from kvnode.storage.memory import SortedSpaces
 from kvnode.storage.port import (
     Found,
@@ -71,11 +70,6 @@ class Spaces(SortedSpaces):
             raise error
         return pairs
 
-    def answer(self, scan: Scan) -> list[tuple[bytes, bytes]]:
-        """Return the result of a scan that the core requested. Raises: StorageDamaged."""
-        bounds = (scan.family, scan.start, scan.end, scan.limit)
-        return self.page(*bounds, is_reverse=scan.is_reverse, keyspace=scan.keyspace)
-
     def _pairs(
         self, family: Family, start: bytes, end: bytes | None, *, is_reverse: bool, keyspace: bytes
     ) -> Iterable[tuple[bytes, bytes]]:
@@ -124,13 +118,3 @@ class Spaces(SortedSpaces):
     def size_bytes(self) -> int:
         """Return how many bytes the keys and values have. Cost: O(n)."""
         return sum(len(k) + len(v) for values in self.families for k, v in values.items())
-
-
-def answer_scan(scan: Scan, stored: Mapping[bytes, bytes]) -> list[tuple[bytes, bytes]]:
-    """Return the result of a scan over `stored`, the contents of the scanned family.
-
-    It sorts the contents on every call. A test that scans much data should keep it in `Spaces`.
-    """
-    spaces = Spaces()
-    spaces.families[scan.family].update(stored)
-    return spaces.answer(scan)
