@@ -47,15 +47,21 @@ class JournalTrimmer(Service):
         while True:
             yield Until(lambda: journal.keyspaces)
             next_at = self.now + 1_000 * _INTERVAL_MS
+            # Each loop tests its condition in the turn that has trimmed. Under steady writes, every
+            # later turn would find another block to remove, and the loop would never end.
             for keyspace in journal.stored:
-                while keyspace.size and _is_outdated(keyspace, self.tick) and self._trim(keyspace):
+                while keyspace.size and _is_outdated(keyspace, self.tick):
                     yield Sleep()
+                    if not self._trim(keyspace):
+                        break
             while journal.size > journal.share.bytes_max:
                 filled = (each for each in journal.stored if each.size)
-                if not self._trim(min(filled, key=lambda each: each.oldest_ms)):
-                    break
+                oldest = min(filled, key=lambda each: each.oldest_ms)
                 yield Sleep()
-            yield Sleep()
+                if not self._trim(oldest):
+                    break
+            if self.is_needed():  # No block was found, so trying again at once would not help.
+                yield Sleep(next_at)
             yield Until(self.is_needed, next_at)
 
     def _trim(self, keyspace: KeyspaceJournal) -> bool:

@@ -4,15 +4,16 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.journal import subscriptions
+from kvnode.core.journal import responder, subscriptions
 from kvnode.core.journal.backfill import BACKFILL_BATCH
 from kvnode.core.journal.expiry import TIMER_BATCH
 from kvnode.core.journal.responder import DECODED_BYTES, READ_BLOCKS
 from kvnode.core.journal_messages import JournalFilter, JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import encode_key, head_of, partition_of_key
-from kvnode.core.messages import PeerClock, ReplicaWrite, Status
+from kvnode.core.messages import ClientOps, PeerClock, ReplicaWrite, Status
 from kvnode.core.replica.journal import BLOCK_ENTRIES, state_fingerprint
 from kvnode.core.replica.journal_format import JOURNAL, STATE
 from kvnode.core.replica.streamed_records import store_streamed
@@ -23,7 +24,7 @@ from kvnode.core.writes.put import Put
 from kvnode.core.writes.touch import Touch
 from kvproto.reserved import HIDDEN_KEY_MARK
 from kvproto.typed_keys import MEMBER_MARK
-from tests.support.core.cluster import Cluster
+from tests.support.core.cluster import SESSION, Cluster
 from tests.unit.core import builders
 
 A, B = encode_key("default", b"a"), encode_key("default", b"b")
@@ -301,3 +302,36 @@ def test_journals_stay_within_feed_bytes_by_losing_their_oldest_entries():
     assert len(read(cluster).entries) == 10
     rest = read(cluster, wanted=other)
     assert [entry.position for entry in rest.entries] == [*range(rest.trimmed + 1, 11)]
+
+
+@pytest.mark.parametrize("limit", [{"feed_s": 1}, {"feed_bytes": 1_000}])
+def test_a_journal_that_grows_in_every_turn_is_trimmed_only_once_a_second(limit):
+    cluster, trimmed = start(**limit), set()
+    for _ in range(70):
+        cluster.now += 50_000
+        resumes = [event for node, event in cluster.resumes if node == 1]
+        cluster.resumes.clear()
+        write = cluster.write_request(Put(b"v", 0, False), A)
+        cluster.turn(1, ClientOps(SESSION, (), (write,)), *resumes)
+        trimmed.add(cluster[1].replica.journal.keyspaces[b"default"].trimmed)
+    assert 2 < len(trimmed) <= 5
+
+
+def test_the_trimmer_does_not_spin_if_the_store_has_lost_the_blocks_of_a_full_journal():
+    cluster = start(feed_bytes=1_000)
+    cluster[1].replica.journal.keyspaces[b"default"].size = 1 << 30
+    cluster.now += 1_000_000
+    cluster.turn(1)
+    for _ in range(20):
+        if cluster.resumes:
+            cluster.step()
+    assert not cluster.resumes
+
+
+def test_requests_beyond_the_limit_are_refused_while_the_others_wait(monkeypatch):
+    monkeypatch.setattr(responder, "READS_MAX", 2)
+    cluster = start()
+    cluster.turn(1, BackgroundRequests(2, [JournalRequest(7, ALL, 0, 0, 10, 0)] * 3))
+    statuses = [response.status for response in cluster.messages(JournalResponse)]
+    assert statuses == [Status.REFUSED_LOAD, Status.DONE, Status.DONE]
+    assert read(cluster).status is Status.DONE
