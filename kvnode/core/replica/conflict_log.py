@@ -128,7 +128,7 @@ class ConflictLog:
     """
 
     __slots__ = (
-        "_recent", "_share", "bytes", "changes", "entries", "open", "open_members", "removed",
+        "_recent", "_share", "bytes", "changes", "entries", "open", "open_members",
     )  # fmt: skip
 
     def __init__(self, *, bytes_max: int, entry_bytes: int = 0) -> None:
@@ -150,10 +150,6 @@ class ConflictLog:
         self.entries = 0
         self.bytes = 0
         """The space that the entries of the conflict log occupy, by `Share.cost`."""
-        self.removed = 0
-        """The number of conflict log entries removed since startup. If this number has changed
-        since a scan of the conflict log, the scan's result may be outdated.
-        """
 
     def load(self, conflicts: int, entries: Iterable[tuple[bytes, bytes]]) -> None:
         """Initialise the counters at startup.
@@ -228,7 +224,6 @@ class ConflictLog:
         batch.delete(Family.CONFLICT_LOG, name)
         self.bytes -= self._share.cost(name, len(value))
         self.entries -= 1
-        self.removed += 1
         assert self.entries >= 0 and self.bytes >= 0
 
     def _remember(self, name: bytes) -> None:

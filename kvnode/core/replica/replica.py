@@ -124,7 +124,7 @@ class Replica(RecordStore):
     """Applies clients' writes to this node's records, and serves other nodes' reads and writes."""
 
     __slots__ = (
-        "_issuer", "_partition_shift", "behind_ms", "clock", "early", "has_repair_space",
+        "_issuer", "_partition_shift", "behind_ms", "clock", "has_repair_space",
         "has_reserve", "narrow", "number", "peer_levels", "refuses", "round_trips_us", "space",
         "topology",
     )  # fmt: skip
@@ -173,10 +173,6 @@ class Replica(RecordStore):
         self.has_reserve = True
         """Whether the disk's reserved space is still free. On a full disk, only deletes may use
         it.
-        """
-        self.early = 0
-        """The number of writes accepted for keys that this node does not replicate yet, from
-        senders with a newer topology (kvnode.core.turns.misrouted_writes).
         """
 
     @property

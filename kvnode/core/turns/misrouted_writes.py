@@ -25,14 +25,13 @@ def reject_misrouted(replica: Replica, event: PeerRequests, out: Outbox) -> Peer
     """Refuse the writes for keys that this node no longer replicates, and return the event without
     those writes.
     """
+    if event.epoch > replica.topology.epoch:
+        return event
     misrouted = {
         at: write
         for at, write in enumerate(event.writes)
         if not write.fallback_for and replica.is_misrouted(write.key)
     }
-    if event.epoch > replica.topology.epoch:
-        replica.early += len(misrouted)
-        return event
     for write in misrouted.values():
         if write.id:
             reply = ReplicaWriteReply(write.id, Status.REFUSED_EPOCH, _NOTHING)

@@ -65,10 +65,9 @@ def test_hinted_write_is_not_treated_as_misrouted() -> None:
     assert handled(replica_at(MADE), kept, epoch=MADE.epoch) == ([1], [])
 
 
-def test_write_from_a_newer_epoch_is_accepted_and_counted() -> None:
+def test_write_from_a_newer_epoch_is_accepted() -> None:
     replica = replica_at(MADE)
     assert handled(replica, write(1, at_place(1)), epoch=MADE.epoch + 1) == ([1], [])
-    assert replica.early == 1
 
 
 def test_no_write_is_misrouted_with_uniform_n_or_for_a_dropped_keyspace() -> None:
