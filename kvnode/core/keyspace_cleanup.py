@@ -29,10 +29,7 @@ from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Steps,
-    Until,
-)
+from kvnode.core.jobs.steps import Steps, Until
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.local_store import Page
 from kvnode.core.messages import NodeNumber

@@ -14,11 +14,7 @@ from typing import NamedTuple
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    NEVER,
-    Sleep,
-    Steps,
-)
+from kvnode.core.jobs.steps import NEVER, Sleep, Steps
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.paxos.proposer import Proposer

@@ -14,11 +14,7 @@ from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Sleep,
-    Steps,
-    Until,
-)
+from kvnode.core.jobs.steps import Sleep, Steps, Until
 from kvnode.core.key_ranges import behind_all
 from kvnode.core.keys import Partition, StorageKey, sort_part_at
 from kvnode.core.pacing import page_rests_until

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
-    Outbox,
-)
+from kvnode.core.messages import Outbox
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Topology
-from kvnode.core.scan.slices import SliceReader
 from kvnode.core.scan_messages import (
     ClientList,
     ClientLists,
@@ -17,7 +14,6 @@ from kvnode.core.scan_messages import (
     ListResult,
     ScanDetail,
     SliceRequest,
-    SliceResponse,
 )
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
@@ -25,28 +21,22 @@ from tests.support.core.cluster import SESSION, Cluster, Envelope
 from tests.unit.core.builders import DEFAULT, SECOND_US
 
 
-class _RecordingReader(SliceReader):
-    """Adds the slices that a node requests from itself, which need no message, to `sent`."""
+class _RecordingReader:
+    """Adds a node's requests for its own slices, which need no message, to `sent`."""
 
     def __init__(self, node: Node, sent: list[Envelope]) -> None:
-        def respond(peer: int, response: SliceResponse) -> None:
-            sent.append(Envelope(peer, peer, response))
-            node.pages.on_response(peer, response)
-
-        super().__init__(node.replica, respond)
-        self._sent = sent
+        self._slices, self._sent = node.slices, sent
 
     def on_request(self, peer: int, request: SliceRequest, out: Outbox) -> None:
-        if peer == self._replica.number:
-            self._sent.append(Envelope(peer, peer, request))
-        super().on_request(peer, request, out)
+        self._sent.append(Envelope(peer, peer, request))
+        self._slices.on_request(peer, request, out)
 
 
 def scan_cluster(members: int | Topology = 3) -> Cluster:
     """Return a cluster without background jobs, whose `sent` lists all slices."""
     cluster = Cluster(members, jobs=())
     for host in cluster.hosts.values():
-        host.node.pages.slices = _RecordingReader(host.node, cluster.sent)
+        host.node.pages._slices = _RecordingReader(host.node, cluster.sent)
     return cluster
 
 

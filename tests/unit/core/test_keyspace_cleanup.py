@@ -8,9 +8,9 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.constants import DROPPED_MAX, REST_TIMES
+from kvnode.core.jobs.steps import NEVER
 from kvnode.core.keys import Partition, StorageKey, encode_key, keyspace_of, stored_name
 from kvnode.core.keyspace_cleanup import CLEANED, CleanupProgress, KeyspaceCleanup
-from kvnode.core.messages import Instant, Outbox, Scanned
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.node_clock import NodeClock
@@ -20,10 +20,9 @@ from kvnode.core.ring.topology import OwnerTerm, Topology, Transfer, TransferSta
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.storage.port import scan_all
-from tests.support.core.services import registry, tick
+from tests.support.core.replica_tasks import ReplicaTaskRig
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import (
-    NOW,
     WALL_MS,
     cart,
     dot,
@@ -43,14 +42,11 @@ def key(name: str, of: Topology | None = None) -> StorageKey:
     return cart(of, name.encode()) if of else encode_key("default", name.encode())
 
 
-class Store:
+class Store(ReplicaTaskRig):
     """A node's store, which survives restarts."""
 
     def __init__(self, *, at: Topology = MADE) -> None:
         self.engine = FaultyEngine()
-        self.now = NOW
-        self.is_busy = False
-        self.scans = 0
         self.start_incarnation(at)
 
     def start_incarnation(self, at: Topology) -> None:
@@ -60,8 +56,10 @@ class Store:
         log = ConflictLog(bytes_max=1 << 20)
         log.load(len(self.names(Family.CONFLICTS)), scan_all(self.engine, Family.CONFLICT_LOG))
         clock = HybridClock(max_skew_ms=60_000)
-        self.replica = Replica(1, 9, at, clock, node_clock, trees=trees, conflicts=log)
-        self.cleanup = KeyspaceCleanup(registry(), self.replica)
+        replica = Replica(1, 9, at, clock, node_clock, trees=trees, conflicts=log)
+        super().__init__(replica, self.engine)
+        self.cleanup = KeyspaceCleanup(self.runner, replica)
+        self.cleanup.restart()
 
     def hold(self, name: StorageKey, state: Record) -> None:
         self.replica.begin({name: None}, frozenset(), WALL_MS)
@@ -71,26 +69,10 @@ class Store:
     def names(self, family: Family) -> list[bytes]:
         return [name for name, _ in scan_all(self.engine, family)]
 
-    def turn(self, *events: Scanned) -> list[Scanned]:
-        """Deliver scan results, and return the results of the newly requested scans."""
-        out = Outbox()
-        self.replica.begin({}, frozenset(), WALL_MS)
-        for event in events:
-            self.cleanup.on_scanned(event, tick(self.now))
-        self.cleanup.on_time(tick(self.now, out, is_busy=self.is_busy))
-        self.engine.write(self.replica.end())
-        self.scans += len(out.scans)
-        read = self.engine.scan
-        return [
-            Scanned(one.id, read(one.family, one.start, one.end, one.limit)) for one in out.scans
-        ]
-
-    def clean(self, *events: Scanned, turns: int = 100) -> None:
-        """Run until no work remains, or for at most `turns` turns."""
-        requested = self.turn(*events)
-        while turns and (requested or self.cleanup.next_wake() is not None):
-            self.now = max(self.now, self.cleanup.next_wake() or self.now)
-            requested, turns = self.turn(*requested), turns - 1
+    def clean(self) -> None:
+        """Run until no work remains."""
+        self.run()
+        assert self.runner.due_at == NEVER
 
     def check(self) -> None:
         """Assert that the hash trees, the record count and the indexes match the records."""
@@ -148,18 +130,18 @@ def test_data_of_a_recreated_keyspace_is_kept() -> None:
 def test_nothing_is_scanned_before_a_drop_or_after_its_cleanup() -> None:
     store = filled()
     store.clean()
-    assert (store.scans, store.cleanup.next_wake()) == (0, None)
+    assert store.scans == []
     store.replica.follow(DROPPED)
     store.clean()
-    store.scans = 0
+    store.scans.clear()
     store.clean()
-    assert (store.scans, store.cleanup.next_wake()) == (0, None)
+    assert store.scans == []
     store.start_incarnation(DROPPED)
     store.clean()
-    assert store.scans == 1  # only the stored progress
+    assert store.scans == [CLEANED]
     store.replica.follow(changed(AGAIN, [DropKeyspace("carts")], b"4"))
     store.clean()
-    assert store.scans > 1
+    assert len(store.scans) > 1
 
 
 @pytest.mark.parametrize("keeps", [0, 1])
@@ -170,9 +152,9 @@ def test_cleanup_survives_a_crash_between_any_two_batches(keeps: int) -> None:
         store.hold(name, record(version("a1", key=name)))
     store.replica.follow(DROPPED)
     for _ in range(20):
-        store.clean(turns=2)
+        store.turn()
         store.engine.flush()
-        store.clean(turns=1)
+        store.turn()
         store.engine.crash(keep=keeps)
         store.start_incarnation(DROPPED)
         store.replica.trees.recount(None, estimate=len(store.names(Family.RECORDS)))
@@ -202,36 +184,24 @@ def test_cleanup_resumes_after_a_restart_but_starts_over_if_the_node_is_unproven
 def test_cleanup_is_throttled_under_client_load() -> None:
     store = filled()
     store.replica.follow(DROPPED)
-    store.is_busy = True
-    requested = store.turn(*store.turn())
-    began, took = store.now, 1_000
-    store.now = Instant(began + took)
-    assert store.turn(*requested) == []
-    assert store.cleanup.next_wake() == store.now + REST_TIMES * took
+    store.flags["is_busy"] = True
+    store.turn()
+    scans, took = len(store.scans), 1_000
+    store.now += took
+    store.run()
+    assert len(store.scans) == scans
+    assert store.runner.due_at == store.now + REST_TIMES * took
 
 
-def test_unreadable_slice_is_retried_after_a_minute() -> None:
+def test_records_that_the_same_turn_has_removed_are_not_counted_twice() -> None:
     store = filled()
     store.replica.follow(DROPPED)
-    (requested,) = store.turn(*store.turn())
-    assert store.turn(replace(requested, pairs=None)) == []
-    assert store.cleanup.next_wake() == store.now + 60_000_000
+    place = store.replica.trees.partition_of(key("a", MADE))
+    assert store.replica.trees.partition_of(key("grave", MADE)) != place
+    store.turn(first=lambda: store.cleanup.give_up(place))
+    assert store.cleanup.cleaned == 1
     store.clean()
-    assert store.cleanup.cleaned == 2
-
-
-def test_concurrently_removed_records_are_not_counted_twice() -> None:
-    store = filled()
-    store.replica.follow(DROPPED)
-    (requested,) = store.turn(*store.turn())
-    store.replica.begin({}, frozenset(), WALL_MS)
-    store.replica.node_clock.drop(Partition(0))  # as when a partition is dropped
-    store.engine.write(store.replica.end())
-    again = store.turn(requested)
-    assert store.cleanup.cleaned == 0
-    store.clean(*again)
-    assert store.cleanup.cleaned == 2
-    store.check()
+    assert store.replica.trees.census.records == len(store.names(Family.RECORDS))
 
 
 def test_removing_a_damaged_record_triggers_a_tree_rebuild() -> None:
@@ -249,12 +219,12 @@ def test_removing_a_damaged_record_triggers_a_tree_rebuild() -> None:
 def test_partition_dropped_during_cleanup_is_removed_completely() -> None:
     store = filled()
     store.replica.follow(DROPPED)
-    requested = store.turn(*store.turn())
+    store.turn()
     place = store.replica.trees.partition_of(key("a"))
     store.replica.begin({}, frozenset(), WALL_MS)
     store.cleanup.give_up(place)
     store.engine.write(store.replica.end())
-    store.clean(*requested)
+    store.clean()
     held = store.names(Family.RECORDS)
     assert held == [key("grave")]
     assert store.replica.trees.partition_of(key("grave")) != place
@@ -281,7 +251,6 @@ def test_lowering_n_removes_the_records_that_the_node_no_longer_replicates() -> 
     owned = [name for name in names[:200] if is_owned(name)]
     assert left == sorted(owned)
     assert 100 < len(left) < 200
-    assert store.cleanup.next_wake() is None
 
 
 def test_excess_records_of_a_moving_partition_are_kept_until_the_transfer_ends() -> None:
@@ -304,11 +273,10 @@ def test_excess_records_of_a_moving_partition_are_kept_until_the_transfer_ends()
     assert {*store.names(Family.RECORDS)} == owned | left
     still = replace(settled, epoch=10)
     store.start_incarnation(still)
-    store.clean(turns=1)
+    store.turn()
     store.start_incarnation(still)  # in the middle of the scan
     store.clean()
     assert {*store.names(Family.RECORDS)} == owned
-    assert store.cleanup.next_wake() is None
 
 
 def test_excess_records_are_removed_from_a_partition_that_is_replicated_again() -> None:
@@ -329,7 +297,7 @@ def test_excess_records_are_removed_from_a_partition_that_is_replicated_again() 
     assert store.names(Family.RECORDS) == sorted(owned)
 
 
-def test_record_written_after_the_scan_is_reread_and_removed() -> None:
+def test_record_written_in_the_turn_of_the_scan_is_removed() -> None:
     """The writer knew a later topology that was then cancelled. The trees must stay correct."""
     *others, carts = MADE.keyspaces
     store = Store(at=replace(MADE, keyspaces=(*others, replace(carts, since=9)), epoch=9))
@@ -337,13 +305,8 @@ def test_record_written_after_the_scan_is_reread_and_removed() -> None:
     names = (key(str(each), MADE) for each in range(COUNT))
     name = next(each for each in names if 1 not in members.current_replicas(partition_of(each), 1))
     store.hold(name, record(version("a1", key=name)))
-    requested = store.turn(*store.turn())
-    store.replica.early += 1
-    held = store.engine.multi_get(Family.RECORDS, [name])
-    store.replica.begin(dict(zip([name], held, strict=True)), frozenset(), WALL_MS)
-    store.replica.store(name, record(version("a2", key=name)), was_open=False)
-    store.engine.write(store.replica.end())
-    store.clean(*requested)
+    newer = record(version("a2", key=name))
+    store.turn(name, first=lambda: store.replica.store(name, newer, was_open=False))
     assert store.names(Family.RECORDS) == []
     store.check()
 
@@ -362,7 +325,7 @@ def test_returning_replica_removes_records_that_it_replicated_only_earlier() -> 
     back = replace(MADE, terms=(OwnerTerm(place, 1, 9),), epoch=9)
     store.replica.follow(replace(back, transfers=(moving,)))
     store.clean()
-    assert store.scans == 0, "it waits until nothing moves"
+    assert store.scans == [], "it waits until nothing moves"
     store.replica.follow(replace(back, epoch=10))
     store.clean()
     assert store.names(Family.RECORDS) == owned

@@ -5,19 +5,15 @@ from __future__ import annotations
 from kvnode.core.antientropy.exchange import shared
 from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.keys import Partition
-from kvnode.core.reaping.reap_proof import ReapBlocker
-from kvnode.core.reaping.reaper import Reaper
+from kvnode.core.reaping.reap_proof import ReapBlocker, ReapProof
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
-from tests.support.core.services import registry
 from tests.unit.core.builders import KEY, context, dot, record, tombstone, topology
 
 ME, B, C = 1, 2, 3
 TOPOLOGY = topology()
-LIMITS = Limits()
 PLACE = Partition(0)
 DEAD = record(tombstone("b1"), seen=context("b1"))
 
@@ -28,13 +24,13 @@ def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[
     replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), node_clock)
     partition = replica.trees.partition_of(KEY)
     node_clock.add(partition, dot("b1"))
-    witnesses = Reaper(registry(), replica, Holdings.of(replica), LIMITS)
+    proof = ReapProof(replica, Holdings.of(replica))
     for node, report in ((B, b), (C, c)):
         view = shared(TOPOLOGY, ME, node, partition)
         assert view is not None
         if report is not None:
-            witnesses.proof.on_report(node, view.partition, PeerClocks(report, is_proven=True))
-    return witnesses.proof.obstacles(KEY, held)
+            proof.on_report(node, view.partition, PeerClocks(report, is_proven=True))
+    return proof.obstacles(KEY, held)
 
 
 def seen(*names: str) -> bytes:

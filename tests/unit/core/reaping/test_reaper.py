@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from dataclasses import replace
 
 import pytest
 
@@ -11,9 +11,9 @@ from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.background_messages import RootComparison, RootResult, RootsRequest, RootsResponse
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import REST_TIMES
-from kvnode.core.jobs.service import Registry
-from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import Instant, Outbox, Scanned
+from kvnode.core.keys import Partition, StorageKey, encode_key
+from kvnode.core.messages import Instant, Outbox
+from kvnode.core.reaping import reaper
 from kvnode.core.reaping.reaper import ReapBlocker, Reaper
 from kvnode.core.replica.node_clock import MissingDots, NodeClock
 from kvnode.core.replica.replica import Replica
@@ -23,11 +23,9 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
-from tests.support.core.services import tick
-from tests.support.fakes.faulty_engine import FaultyEngine
+from tests.support.core.replica_tasks import ReplicaTaskRig
 from tests.unit.core.builders import (
     KEY,
-    NOW,
     WALL_MS,
     context,
     dot,
@@ -44,31 +42,25 @@ LONG_AGO_MS = -LIMITS.max_skew_ms
 DEAD = record(tombstone("a2", ms=LONG_AGO_MS), seen=context("a2", "b1"))
 
 
-class Grave:
+class Grave(ReplicaTaskRig):
     """Node 1, with one stored record and the node clocks that its peers have reported."""
 
     def __init__(self, held: Record = DEAD) -> None:
         self.node_clock = NodeClock()
-        self.replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), self.node_clock)
-        services = Registry(self.replica.request_ids)
-        self.reaping = Reaper(services, self.replica, Holdings.of(self.replica), LIMITS)
+        super().__init__(Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), self.node_clock))
+        self.reaping = Reaper(self.runner, self.replica, Holdings.of(self.replica), LIMITS)
+        self.reaping.restart()
         self.partition = self.replica.trees.partition_of(KEY)
-        self.engine = FaultyEngine()
         self.hold(KEY, held)
-        self.wall_ms = WALL_MS
-        self.now = NOW
         self.keeps: dict[int, bool] = {B: False, C: False}
         """The members that respond, and whether each has hints for this node."""
         self.answers: tuple[RootResult, ...] = ()
-        self.asked: list[RootsRequest] = []
-        self.fetched = 0
-        self.is_busy = False
+        self.asked: list[tuple[int, RootsRequest]] = []
 
     def hold(self, key: StorageKey, state: Record) -> None:
-        found: Any = self.engine.multi_get(Family.RECORDS, [key])[0]
-        self.replica.begin({key: found}, frozenset(), WALL_MS)
+        self.begin(key)
         self.replica.store(key, state, was_open=False)
-        self.engine.write(self.replica.end())
+        self.end()
 
     def sees(self, *names: str) -> Grave:
         for name in names:
@@ -93,53 +85,26 @@ class Grave:
 
     def walk(self) -> bool:
         """Run one pass, and return whether the record still exists."""
-        began = self.now
-        while (wakes_at := self.reaping.next_wake()) is not None and wakes_at <= began + _PASS_US:
-            self.now = max(self.now, wakes_at)
-            self.turn()
+        self.run(_PASS_US)
         return self.held(KEY) is not None
 
-    def turn(self) -> None:
-        """Run the reaper's due work and answer its requests."""
-        self.take(*self.asked_for())
-
-    def slices(self) -> list[Scanned]:
-        """Return the results of the reaper's next scans."""
-        while not (found := self.asked_for()):
-            wakes_at = self.reaping.next_wake()
-            assert wakes_at is not None
-            self.now = max(self.now, wakes_at)
-        return found
-
-    def asked_for(self) -> list[Scanned]:
-        out = Outbox()
-        self.replica.begin({}, frozenset(), self.wall_ms)
-        self.reaping.on_time(tick(self.now, out, self.wall_ms, is_busy=self.is_busy))
-        for member, messages in out.peers.items():
-            for message in messages:
-                assert isinstance(message, RootsRequest)
-                self.asked.append(message)
+    def turn(self) -> Outbox:
+        """Run one turn, and answer its requests."""
+        out = super().turn()
+        for member, requests in out.peers.items():
+            for request in requests:
+                self.asked.append((member, request))
                 if member in self.keeps:
-                    nothing = not self.keeps[member]
-                    self.reaping.on_response(
-                        member, RootsResponse(message.id, self.answers, nothing), tick()
-                    )
-        read = self.engine.scan
-        return [
-            Scanned(scan.id, read(scan.family, scan.start, scan.end, scan.limit))
-            for scan in out.scans
-        ]
+                    response = RootsResponse(request.id, self.answers, not self.keeps[member])
+                    self.runner.on_response(member, response)
+        return out
 
-    def take(self, *events: Scanned) -> None:
-        for event in events:
-            wanted = self.reaping.needs(event).records
-            self.fetched += len(wanted)
-            found: dict[StorageKey, Any] = dict(
-                zip(wanted, self.engine.multi_get(Family.RECORDS, wanted), strict=True)
-            )
-            self.replica.begin(found, frozenset(), self.wall_ms)
-            self.reaping.on_scanned(event, tick(self.now))
-            self.engine.write(self.replica.end())
+    def run_until_fetch(self) -> None:
+        """Run until the reaper has scanned due entries, and waits for their records."""
+        for _ in range(100):
+            if any(event.keys for event in self.turn().resumes):
+                return
+        raise AssertionError("the reaper fetches nothing")
 
     def remember(self, question: int) -> None:
         """Replace the record with a note that it was reaped after the request with this id."""
@@ -222,13 +187,13 @@ def test_latest_report_of_a_replica_replaces_earlier_ones() -> None:
 
 def test_replica_change_discards_the_partitions_reports() -> None:
     node = ripe()
-    node.reaping.on_topology({node.partition}, tick())
+    node.reaping.on_topology({node.partition})
     assert node.walk()
 
 
 def test_reports_stay_valid_while_other_partitions_move() -> None:
     node = ripe()
-    node.reaping.on_topology({Partition(node.partition ^ 1)}, tick())
+    node.reaping.on_topology({Partition(node.partition ^ 1)})
     assert not node.walk()
 
 
@@ -252,10 +217,10 @@ def test_tombstone_is_reaped_only_once_it_is_older_than_the_maximum_clock_skew()
 
 def test_record_rewritten_since_the_scan_is_not_reaped() -> None:
     node = ripe()
-    slices = node.slices()
+    node.run_until_fetch()
     alive = record(version("a3"), seen=context("a3", "b1"))
     node.hold(KEY, alive)
-    node.take(*slices)
+    node.run()
     assert node.held(KEY) == encode(KEY, alive)
     assert node.entries == []
 
@@ -311,14 +276,18 @@ def test_record_reaped_by_an_earlier_incarnation_predates_all_new_requests() -> 
     assert node.entries == []
 
 
-def test_response_to_an_earlier_request_does_not_count() -> None:
+@pytest.mark.parametrize("is_superseded", [False, True])
+def test_late_response_counts_only_until_the_next_request(is_superseded: bool) -> None:
     node = ripe()
     node.keeps = {}
     assert not node.walk()
-    early = node.asked[0]
-    node.walk_again()
-    for member in (B, C):
-        node.reaping.on_response(member, RootsResponse(early.id, (), keeps_nothing=True), tick())
+    early = [*node.asked]
+    if is_superseded:
+        node.walk_again()
+    for member, request in early:
+        node.runner.on_response(member, RootsResponse(request.id, (), keeps_nothing=True))
+    node.run()
+    assert node.reaping.hint_holders() == ([B, C] if is_superseded else [])
     node.walk_again()
     assert node.entries == [KEY]
 
@@ -345,8 +314,10 @@ def test_node_clocks_are_requested_for_partitions_with_due_tombstones() -> None:
     report = reported.report(node.partition)
     node.answers = (RootResult(node.partition, RootComparison.DIFFER, True, report),)
     assert not node.walk()
-    assert {line.partition for request in node.asked for line in request.lines} >= {node.partition}
-    assert {line.digest for request in node.asked for line in request.lines} == {0}, (
+    assert {line.partition for _, request in node.asked for line in request.lines} >= {
+        node.partition
+    }
+    assert {line.digest for _, request in node.asked for line in request.lines} == {0}, (
         "nothing is compared"
     )
 
@@ -387,21 +358,31 @@ def test_late_tombstone_with_an_earlier_due_time_is_still_found() -> None:
 
 
 def test_nothing_is_reaped_until_peers_confirm_the_local_clock() -> None:
-    node, out = ripe(), Outbox()
-    node.reaping.on_time(tick(out=out, is_time_sure=False))
-    assert out.peers == {}
-    wakes_at = node.reaping.next_wake()
-    assert wakes_at is not None
-    assert wakes_at > NOW
+    node = ripe()
+    node.flags["is_time_sure"] = False
+    assert node.walk()
+    assert node.asked == []
+    node.flags.clear()
+    assert not node.walk()
+
+
+def test_pass_stops_while_the_local_clock_is_not_confirmed() -> None:
+    node = ripe()
+    while not node.asked:
+        node.turn()
+    node.flags["is_time_sure"] = False
+    assert node.walk()
+    node.flags.clear()
     assert not node.walk()
 
 
 def test_expiry_is_judged_by_the_time_at_which_the_peers_were_queried() -> None:
-    """The clock may jump while the slice is being read."""
+    """The clock may jump during a pass."""
     node = ripe(record(version("a2", expires_ms=WALL_MS), seen=context("a2", "b1")))
-    slices = node.slices()
+    while not node.asked:
+        node.turn()
     node.wall_ms += 86_400_000
-    node.take(*slices)
+    node.run()
     assert node.held(KEY) is not None
 
 
@@ -437,25 +418,31 @@ def test_reaper_pauses_between_steps_only_under_client_load_and_when_not_behind(
         (True, interval_us + 1, 0),
     ):
         node = ripe()
-        node.is_busy = is_busy
-        slices = node.slices()
+        node.flags["is_busy"] = is_busy
+        node.run_until_fetch()
         node.now = Instant(node.now + took_us)
-        node.take(*slices)
-        assert node.reaping.next_wake() == node.now + rest_us
+        node.run()
+        if rest_us:
+            assert node.runner.due_at == node.now + rest_us
+        # The traces of all partitions are examined at the end of the first pass.
+        assert bool(node.replica.tombstones.remembered) == bool(rest_us)
 
 
-def test_truncated_slice_is_continued_after_its_last_entry() -> None:
-    """A slice is truncated if its records do not all fit into one turn."""
+def test_all_due_records_are_reaped_although_pages_and_fetches_are_short(monkeypatch) -> None:
+    """A fetch is cut short if its records do not all fit into one turn."""
+    monkeypatch.setattr(reaper, "_SLICE", 3)
     node = ripe()
-    found = node.slices()
-    while not any(each.pairs for each in found):
-        node.take(*found)
-        found = node.slices()
-    at = next(at for at, each in enumerate(found) if each.pairs)
-    found[at] = Scanned(found[at].id, found[at].pairs, is_cut=True)
-    node.take(*found)
-    assert node.held(KEY) is None
-    assert (node.partition, None) in node.reaping._todo
+    names = (encode_key("default", b"%d" % number) for number in range(200))
+    keys = [key for key in names if node.replica.trees.partition_of(key) == node.partition]
+    assert len(keys) > 6
+    for key in keys:
+        node.hold(key, record(tombstone("a2", ms=LONG_AGO_MS, key=key), seen=context("a2", "b1")))
+    node.run_until_fetch()
+    node.resumes = [replace(event, keys=event.keys[:1]) for event in node.resumes]
+    node.turn()
+    assert node.reaping.reaped == 1
+    node.run()
+    assert (node.reaping.reaped, node.entries) == (len(keys) + 1, [])
 
 
 def test_report_of_a_replica_that_went_down_is_discarded() -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.constants import DEPARTED_MAX
+from kvnode.core.jobs.steps import Tick
 from kvnode.core.messages import Outbox
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.rebalance.steps import due
@@ -18,7 +19,7 @@ from kvnode.core.ring.topology import JournalEnd, Topology
 from kvnode.runtime.peers.ballot_codec import decode_status, encode_status
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from tests.support.core.proposals import initial_topology
-from tests.support.core.services import registry, tick
+from tests.support.core.services import TaskRig
 
 GROWING = changed(initial_topology(3), [AddNode("n4", "127.0.0.1:7004")], b"")
 
@@ -39,7 +40,7 @@ def mover(
 ) -> tuple[Rebalancer, Members]:
     members = Members(topology)
     moving = Rebalancer(
-        registry(),
+        TaskRig().runner,
         number,
         lambda: members.topology,
         members,
@@ -49,16 +50,18 @@ def mover(
         disk_usage=lambda: DiskUsage(7, 10**12),
         min_free_bytes=1 << 20,
     )
+    moving.restart()
     for peer in range(1, len(topology.members) + 1):
         if peer != number:
-            moving.on_up(peer, tick())
+            moving.on_up(peer)
     return moving, members
 
 
 def told(moving: Rebalancer, ms: int) -> list[MemberStatus]:
     """Advance time, and return the reports for the first peer, which wait for the WAL sync."""
     out = Outbox()
-    moving.on_time(tick(1_000 * ms, out))
+    moving.runner.tick = Tick(1_000 * ms, 0, out)
+    moving.runner.run()
     assert not out.peers
     return next(iter(out.held_peers.values()), [])  # type: ignore[return-value]
 
@@ -75,6 +78,16 @@ def test_member_sends_a_status_report_every_second_during_rebalancing() -> None:
     assert told(moving, 0) != []
     assert told(moving, 300) == []
     assert told(moving, 1_500) != []
+
+
+def test_new_topology_or_reachable_member_is_sent_a_report_at_once() -> None:
+    moving, members = mover(initial_topology(3))
+    told(moving, 0)
+    moving.on_up(2)
+    assert told(moving, 1) != []
+    members.topology = GROWING
+    moving.on_topology(frozenset())
+    assert [status.epoch for status in told(moving, 2)] == [GROWING.epoch]
 
 
 def leaving(feed_s: int) -> Topology:
@@ -119,7 +132,7 @@ def test_status_of_a_removed_member_is_forgotten() -> None:
     moving, members = mover(GROWING)
     moving.on_status(4, MemberStatus(2))
     members.topology = initial_topology(3)
-    moving.on_topology(frozenset(), tick())
+    moving.on_topology(frozenset())
     assert 4 not in moving.view.statuses
 
 

@@ -7,17 +7,16 @@ import pytest
 from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.constants import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
 from kvnode.core.key_ranges import entries_of, keys_of
-from kvnode.core.keys import Partition, StorageKey, encode_key, partition_bounds, partition_of_key
-from kvnode.core.messages import Outbox, Scanned, Status
-from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK
+from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
+from kvnode.core.messages import Status
 from kvnode.core.scan.merging import digest_of
-from kvnode.core.scan.slices import SliceReader, slice_of
+from kvnode.core.scan.slices import slice_of
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, encode
 from kvproto import parts
-from tests.support.core.host import Host
 from tests.support.core.scans import scan_all, scan_cluster, store
-from tests.unit.core.builders import DEFAULT, record, tombstone, topology, version
+from tests.support.fakes.spaces import Spaces
+from tests.unit.core.builders import DEFAULT, record, tombstone, version
 
 EVERY = keys_of(DEFAULT)
 
@@ -29,9 +28,12 @@ def slice_request(span: KeyRange = EVERY, **changes: object) -> SliceRequest:
     return request._replace(**changes)  # type: ignore[arg-type]
 
 
-def reader(replica, local: list[SliceResponse] | None = None) -> SliceReader:
-    """Return a reader that appends the responses to its own node to `local`."""
-    return SliceReader(replica, lambda _, response: local.append(response))
+def served(cluster, *requests: SliceRequest, peer: int = 2) -> list[SliceResponse]:
+    """Hand requests to node 1 in one turn, and return the responses that leave it."""
+    cluster.sent.clear()
+    cluster.turn(1, BackgroundRequests(peer, requests))
+    cluster.deliver()
+    return cluster.messages(SliceResponse)
 
 
 def pair(key: StorageKey, *, size: int = 0) -> tuple[bytes, bytes]:
@@ -122,67 +124,60 @@ def test_key_scan_resumes_after_the_end_of_a_collection() -> None:
     assert sliced(slice_request(), pair(key), is_whole=False).place == key + b"\x00"
 
 
-def test_slice_with_an_unsynced_write_is_sent_once_it_is_durable() -> None:
-    replica, out = Host(1, topology()).replica, Outbox()
-    slices, key = reader(replica), encode_key("default", b"key")
-    replica._unsynced.add(key, 7)
-    for _ in range(2):
-        slices.on_request(2, slice_request(partition=partition_of_key(key, 4)), out)
-        slices.on_scanned(Scanned(out.scans[-1].id, [pair(key)]), out)
-        replica.on_synced(7)
-    assert len(out.held_peers[2]) == len(out.peers[2]) == 1
+@pytest.mark.parametrize("peer", [1, 2])
+def test_slice_with_an_unsynced_write_is_sent_once_it_is_durable(peer: int) -> None:
+    cluster, key = scan_cluster(), encode_key("default", b"key")
+    request = slice_request(partition=partition_of_key(key, 4))
+    cluster.hold_sync(1)
+    cluster.put(key, b"v", to=1)
+    assert served(cluster, request, peer=peer) == []
+    cluster.sync(1)
+    assert [response.keys for response in cluster.messages(SliceResponse)] == [(key,)]
+    cluster.hold_sync(1)
+    assert [response.keys for response in served(cluster, request, peer=peer)] == [(key,)]
 
 
-def test_own_slice_needs_no_message_unless_it_must_wait_for_a_sync() -> None:
-    replica, out, local = Host(1, topology()).replica, Outbox(), []
-    slices, key = reader(replica, local), encode_key("default", b"key")
-    replica._unsynced.add(key, 7)
-    for returned in (0, 1):
-        slices.on_request(1, slice_request(partition=partition_of_key(key, 4)), out)
-        slices.on_scanned(Scanned(out.scans[-1].id, [pair(key)]), out)
-        assert (len(local), len(out.held_peers[1]), out.peers) == (returned, 1, {})
-        replica.on_synced(7)
-    assert local == out.held_peers[1]
+def test_only_a_range_of_several_tokens_uses_the_keyspace_index(monkeypatch) -> None:
+    cluster, keyspaces, page = scan_cluster(), [], Spaces.page
 
+    def recorded(*arguments, **options):
+        keyspaces.append(options["keyspace"])
+        return page(*arguments, **options)
 
-def test_only_a_range_of_several_tokens_uses_the_keyspace_index() -> None:
-    slices, out = reader(Host(1, topology()).replica), Outbox()
+    monkeypatch.setattr(Spaces, "page", recorded)
     partition = partition_of_key(encode_key("default", b"room"), 4)
     for span in (EVERY, entries_of(DEFAULT, b"room")):
-        slices.on_request(2, slice_request(span, partition=partition), out)
-    assert [scan.keyspace for scan in out.scans] == [b"default", b""]
+        served(cluster, slice_request(span, partition=partition))
+    assert keyspaces == [b"default", b""]
 
 
-def test_slice_stays_within_its_partition_and_concurrent_slices_are_bounded() -> None:
-    slices, out = reader(Host(1, topology()).replica), Outbox()
-    key = encode_key("default", b"key")
-    partition = partition_of_key(key, 4)
-    slices.on_request(2, slice_request(partition=partition, limit=1 << 30), out)
-    [scan] = out.scans
-    assert (scan.start, scan.end, scan.limit) == (*partition_bounds(partition, 4), SLICE_STEP)
-    assert scan.id & TAG_MASK == CLIENT_SCAN_TAG
-    slices.on_scanned(Scanned(scan.id, [pair(key)]), out)
-    assert [response.keys for response in out.peers[2] if isinstance(response, SliceResponse)] == [
-        (key,)
-    ]
-    out.peers.clear()
-    for _ in range(SLICES_MAX):
-        slices.on_request(2, slice_request(partition=Partition(15)), out)
-    assert out.peers == {}
-    slices.on_request(2, slice_request(), out)
-    slices.on_request(2, slice_request(partition=Partition(16)), out)
-    assert [
-        response.status for response in out.peers[2] if isinstance(response, SliceResponse)
-    ] == 2 * [Status.REFUSED_LOAD]
+def test_slice_stays_within_its_partition() -> None:
+    cluster, keys = scan_cluster(), [encode_key("default", b"%d" % number) for number in range(99)]
+    for key in keys:
+        store(cluster, key, record(version("a1", key=key)))
+    [response] = served(cluster, slice_request(partition=Partition(7), limit=1 << 30))
+    assert [*response.keys] == sorted(key for key in keys if partition_of_key(key, 4) == 7) != []
+    [response] = served(cluster, slice_request(partition=Partition(16)))
+    assert response.status is Status.REFUSED_LOAD
 
 
-def test_replica_abstains_if_the_range_is_unreadable() -> None:
-    slices, out = reader(Host(1, topology()).replica), Outbox()
-    slices.on_request(2, slice_request(), out)
-    slices.on_scanned(Scanned(out.scans[0].id, None), out)
-    [response] = out.peers[2]
-    assert isinstance(response, SliceResponse)
-    assert response.status is Status.ABSTAINED
+def test_concurrent_slices_are_bounded() -> None:
+    cluster = scan_cluster()
+    responses = served(cluster, *[slice_request()] * (SLICES_MAX + 1))
+    assert [each.status for each in responses] == [Status.REFUSED_LOAD, *[Status.DONE] * SLICES_MAX]
+    assert served(cluster, slice_request())[0].status is Status.DONE
+
+
+def test_one_turn_reads_only_one_step_of_a_slice() -> None:
+    cluster = scan_cluster()
+    keys = [encode_key("default", b"room", b"%05d" % number) for number in range(SLICE_STEP + 1)]
+    for key in keys:
+        store(cluster, key, record(version("a1", key=key)))
+    span, partition = entries_of(DEFAULT, b"room"), partition_of_key(keys[0], 4)
+    cluster.receive(2, 1, slice_request(span, partition=partition, limit=1 << 30))
+    assert cluster.messages(SliceResponse) == []
+    cluster.step()
+    assert [[*response.keys] for response in cluster.messages(SliceResponse)] == [keys]
 
 
 @pytest.mark.parametrize("is_reverse", [False, True])

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core.batch import Family
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import Outbox, Scanned
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.summaries import cache
@@ -13,32 +13,39 @@ from kvnode.core.summaries.summary import Question
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from kvproto.typed_keys import MEMBER_MARK
-from tests.support.core.services import registry, tick
-from tests.support.fakes.spaces import answer_scan
+from tests.support.core.replica_tasks import ReplicaTaskRig
 from tests.unit.core.builders import NOW, WALL_MS, record, stamp, topology, version
 
 A, B, C = (encode_key("default", name, MEMBER_MARK + b"z") for name in (b"a", b"b", b"c"))
 SIZE, FIRST = Question(), Question(position=0)
 
 
-class SummaryCacheRig:
+class SummaryCacheRig(ReplicaTaskRig):
     """A replica with summaries and an in-memory store. Members sort by their values."""
 
-    def __init__(self, most_bytes=1 << 20):
-        self.replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
-        self.cache = cache.SummaryCache(registry(), self.replica, most_bytes)
-        self.stored = {}
+    def __init__(self, most_bytes=1 << 20, engine=None):
+        replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
+        super().__init__(replica, engine)
+        self.cache = cache.SummaryCache(self.runner, replica, most_bytes)
+        self.cache.restart()
+        self.stored = self.engine.spaces.families[Family.RECORDS]
 
-    def write(self, key, *siblings):
-        """Store siblings, each a time in ms and a value or None. Without any, purge the record."""
+    def write(self, key, *siblings, with_slice=False):
+        """Store siblings, each a time in ms and a value or None. Without any, purge the record.
+
+        `with_slice` lets the same turn read a slice, before the write has reached the store.
+        """
         versions = [
             version(f"{actor}1", value or b"", ms, key=key, is_tombstone=value is None)
             for actor, (ms, value) in zip("ab", siblings, strict=False)
         ]
-        self.replica.begin({key: self.stored.pop(key, None)}, frozenset(), WALL_MS)
-        if versions:
-            self.stored[key] = encode(key, record(*versions))
-        self.replica.commit(key, self.stored.get(key))
+        data = encode(key, record(*versions)) if versions else None
+        if with_slice:
+            self.turn(key, first=lambda: self.replica.commit(key, data))
+        else:
+            self.begin(key)
+            self.replica.commit(key, data)
+            self.end()
 
     def fill(self, prefix, count):
         for number in range(count):
@@ -47,19 +54,11 @@ class SummaryCacheRig:
     def ask(self, prefix, question=SIZE, watermark=0):
         return self.cache.answer(prefix, watermark, lambda name, value: value + name, question)
 
-    def build(self, meanwhile=lambda: None):
+    def build(self):
         """Read all slices, and return their number."""
-        slices = 0
-        while self.cache.next_wake() is not None:
-            self.cache.on_time(tick(out=(out := Outbox())))
-            (scan,) = out.scans
-            meanwhile()
-            pairs = answer_scan(scan, self.stored)
-            meanwhile()
-            self.cache.on_scanned(Scanned(scan.id, pairs), tick())
-            meanwhile()
-            slices += 1
-        return slices
+        before = len(self.scans)
+        self.run()
+        return len(self.scans) - before
 
     def built(self, *arguments):
         self.ask(*arguments)
@@ -77,17 +76,18 @@ def test_answers_are_exact_whenever_records_change(rng, monkeypatch, slice_keys)
         for _ in range(3):
             name, times = b"%d" % rng.randrange(30), rng.sample(range(1, 9), rng.randrange(3))
             siblings = [(ms, rng.choice([None, b"p", b"q", b"r"])) for ms in times]
-            rig.write(A + name, *siblings)
+            rig.write(A + name, *siblings, with_slice=rng.random() < 0.5)
             rig.write(rng.choice([B, A[:-1] + b"i"]) + name, (9, b"of another key or letter"))
             newest[b"z" + name] = max(siblings, default=(0, None))
 
     for cleared_ms in [0, 3, 1, 5] * 8:
         watermark = stamp(cleared_ms)
         assert rig.ask(A, FIRST, watermark) is None
-        rig.build(change)
+        while not rig.cache.has(A, watermark):
+            change()
+        change()
         places = sorted(v + name for name, (ms, v) in newest.items() if v and ms > cleared_ms)
-        other = SummaryCacheRig()
-        other.stored = rig.stored
+        other = SummaryCacheRig(engine=rig.engine)
         assert rig.ask(A, SIZE, watermark) == other.built(A, SIZE, watermark)
         for start, end in [(b"", b""), (b"q", b""), (b"pz2", b"rz1"), (b"r", b"q")]:
             inside = [each for each in places if start <= each < (end or b"~")]
@@ -108,15 +108,17 @@ def test_the_fingerprint_changes_with_the_order_even_if_the_size_does_not():
 
 
 def test_a_busy_node_rests_between_slices_and_a_large_key_does_not_hold_up_another():
-    rig, out = SummaryCacheRig(), Outbox()
+    rig = SummaryCacheRig()
     rig.fill(A, 2 * cache.SUMMARY_SLICE + 1)
     assert rig.ask(A) is rig.ask(B) is None
-    rig.cache.on_time(tick(out=out))
-    scanned = Scanned(out.scans[0].id, answer_scan(out.scans[0], rig.stored))
-    rig.cache.on_scanned(scanned, tick(NOW + 100, is_busy=True))
-    assert rig.ask(A) is None and rig.cache.next_wake() > NOW + 100
-    rig.cache.on_time(tick(rig.cache.next_wake(), out))
-    assert [scan.start for scan in out.scans] == [A, B]
+    rig.flags["is_busy"] = True
+    rig.turn()
+    rig.now += 100
+    assert rig.build() == 0 and rig.ask(A) is None
+    assert rig.runner.due_at > NOW + 100
+    rig.now = rig.runner.due_at
+    rig.turn()
+    assert rig.scans == [A, B]
 
 
 @pytest.mark.threshold("kvnode.core.summaries.cache.SUMMARIES_MAX", lowered=True)
@@ -145,7 +147,8 @@ def test_a_key_that_outgrows_the_memory_keeps_its_size_and_regains_its_order_whe
 
 @pytest.mark.parametrize("is_built", [False, True])
 @pytest.mark.parametrize("cause", ["cleared", "cleaned", "damaged"])
-def test_a_summary_is_discarded_when_records_vanish_without_a_commit(cause, is_built):
+def test_a_summary_is_discarded_when_records_vanish_without_a_commit(monkeypatch, cause, is_built):
+    monkeypatch.setattr(cache, "SUMMARY_SLICE", 2)
     rig, key = SummaryCacheRig(), A + b"0001"
     rig.fill(A, 3)
 
@@ -161,9 +164,11 @@ def test_a_summary_is_discarded_when_records_vanish_without_a_commit(cause, is_b
     rig.ask(A, FIRST)
     if is_built:
         rig.build()
-        remove()
     else:
-        rig.build(remove)
+        rig.turn()
+    assert rig.cache.has(A, 0) == is_built
+    remove()
+    assert rig.build() == 0
     assert not rig.cache.has(A, 0) and rig.cache.size == 0
 
 
@@ -171,6 +176,8 @@ def test_a_replica_with_a_damaged_member_gives_no_answer():
     rig = SummaryCacheRig()
     rig.fill(A, 3)
     rig.stored[A + b"0001"] = rig.stored[A + b"0001"][:-1] + b"?"
+    rig.ask(A, FIRST)
+    assert rig.build() == 1 and rig.cache.size == 0
     assert rig.built(A) is None
 
 
