@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
+from kvnode.core.local_store import Page
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import record, version
@@ -92,31 +93,21 @@ def test_trees_match_a_full_scan_even_after_restarts(
         assert sum(key[:1] == b"d" for key in disk) <= ring
 
 
-@given(turns, st.integers(1, 5), st.randoms(use_true_random=False))
+@given(turns, st.integers(1, 5))
 def test_tree_rebuilt_during_writes_matches_a_full_scan(
-    history: list[list[tuple[StorageKey, int]]], limit: int, rng: object
+    history: list[list[tuple[StorageKey, int]]], limit: int
 ) -> None:
     records: Records = {}
     trees = HashTrees(BITS, N_OF)
     for change in history.pop() if history else []:
         apply(trees, records, change)
     trees.mark_unknown(Partition(0))
-    regrowth = TreeRebuild(trees, Partition(0))
-    is_last = False
-    while not is_last:
-        start, end = regrowth.next_range()
+    rebuild = TreeRebuild(trees, Partition(0))
+    while trees.is_incomplete:
         for change in history.pop() if history else []:
             apply(trees, records, change)
-        # The slice is read at some instant between two changes.
-        assert end is not None
-        pairs = [(k, v) for k, v in sorted(records.items()) if start <= k < end][:limit]
-        for change in history.pop() if history and rng.random() < 0.7 else []:  # type: ignore[attr-defined]
-            apply(trees, records, change)
-        is_last = len(pairs) < limit
-        regrowth.on_slice(pairs, WriteBatch(), is_last=is_last)
-        for change in history.pop() if history else []:
-            apply(trees, records, change)
-    regrowth.finish(WriteBatch())
+        pairs = [(k, v) for k, v in sorted(records.items()) if rebuild.cursor <= k < rebuild.end]
+        rebuild.add_page(Page(pairs[:limit], is_last=len(pairs) < limit), WriteBatch())
     for wanted in history:
         for change in wanted:
             apply(trees, records, change)

@@ -9,8 +9,9 @@ Exchanges that a topology change waits for are an exception. Their cost is mostl
 so each one that ends raises their concurrency limit by one. The limit drops back to one when an
 exchange streams a full batch of records.
 
-An exchange is aborted if a request times out, the peer goes down, the partition's owners change, or
-this node may again be missing writes in the partition (becomes unproven).
+An exchange is aborted if a request or a batch of repairs times out, the peer goes down, the
+partition's owners change, or this node may again be missing writes in the partition (becomes
+unproven). Its remaining repairs end with it.
 kvnode.core.antientropy.exchange defines the steps, and kvnode.core.antientropy.schedule decides
 what is compared and when.
 """
@@ -41,16 +42,7 @@ from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysR
 from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner, TaskGroup
-from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Ask,
-    Fetch,
-    Sleep,
-    Steps,
-    Together,
-    Until,
-    Wait,
-)
+from kvnode.core.jobs.steps import Ask, Fetch, Sleep, Steps, Together, Until, Wait
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.pacing import rests_until
@@ -68,8 +60,8 @@ _OPEN_MAX = 64
 high because a paused exchange causes no load.
 """
 
-
 Name = tuple[NodeNumber, Partition]
+"""The peer and the partition of an exchange."""
 
 
 @dataclass(slots=True)
@@ -95,12 +87,10 @@ found equal or was repaired.
 """
 
 
-class ExchangeRunner(Service):
+class ExchangeRunner:
     """Queues and runs the exchanges (anti-entropy comparisons of one partition with one peer) that
     this node initiates.
     """
-
-    job = JobName.ANTI_ENTROPY
 
     def __init__(
         self,
@@ -113,17 +103,19 @@ class ExchangeRunner(Service):
         on_end: OnEnd,
         is_yielding: Callable[[], bool],
     ) -> None:
-        """Create a runner with an empty queue.
+        """Create a runner with an empty queue. The caller must start `run` as a task.
 
         `on_end` is called when an exchange completes or is aborted. `is_yielding` returns whether
         exchanges must leave time for clients' requests.
         """
-        super().__init__(runner)
+        self._runner = runner
         self._holdings, self._limits, self._on_end = holdings, limits, on_end
         self.repairer, self._copies, self._is_yielding = repairer, copies, is_yielding
         self._queue: dict[Name, ExchangeStart] = {}
         self._runs: dict[Name, Run] = {}
-        self._tasks: TaskGroup[Name] = self.new_group()
+        self._tasks: TaskGroup[Name] = TaskGroup(
+            runner, JobName.ANTI_ENTROPY, needs_disk_space=True
+        )
         self._rested: dict[Name, Callable[[None], None]] = {}
         """The exchanges whose pause has ended, each with the function that resumes it."""
         self._rests_until = Instant(0)
@@ -174,6 +166,7 @@ class ExchangeRunner(Service):
         self._tasks.cancel(is_meant)
         for name in [*filter(is_meant, self._runs)]:
             self._end(name, is_complete=False)
+        self._runner.wake()  # An operator's cancellation frees places outside any turn.
 
     # ---- deciding which exchanges run ------------------------------------------------------
 
@@ -183,22 +176,33 @@ class ExchangeRunner(Service):
             yield Until(self._has_one_to_run)
             # The rate limit must hold across exchanges, because a small partition has one batch.
             free_at = self._copies.free_at - _BURST_US
-            if self.now < free_at:
+            if self._now < free_at:
                 yield Sleep(free_at)
-            elif self.now < self._rests_until and self._is_yielding():
+            elif self._now < self._rests_until and self._is_yielding():
                 yield Until(lambda: not self._is_yielding(), self._rests_until)
             elif self._rested:
                 name = next(iter(self._rested))
-                self._runs[name].is_pausing, self._runs[name].since = False, self.now
+                self._runs[name].is_pausing, self._runs[name].since = False, self._now
                 self._rested.pop(name)(None)
             elif (queued := self._next_queued()) is not None:
-                self._runs[queued] = Run(self._queue.pop(queued), self.now)
-                self._tasks.start(queued, self._exchange(queued))
+                self._start(queued)
+
+    def _start(self, name: Name) -> None:
+        if self.is_valid(begun := self._queue.pop(name)):
+            self._runs[name] = Run(begun, self._now)
+            self._tasks.start(name, self._exchange(name))
+        else:
+            self._on_end(begun, ExchangeStats(), False)
 
     def _has_one_to_run(self) -> bool:
-        if not (self._rested or (len(self._runs) < _OPEN_MAX and self._next_queued())):
+        if not (self._rested or (self._queue and len(self._runs) < _OPEN_MAX)):
             return False
-        return sum(not run.is_pausing for run in self._runs.values()) < self._running_max
+        running = sum(not run.is_pausing for run in self._runs.values())
+        return running < self._running_max and bool(self._rested or self._next_queued())
+
+    @property
+    def _now(self) -> Instant:
+        return self._runner.tick.now
 
     @property
     def _running_max(self) -> int:
@@ -215,12 +219,17 @@ class ExchangeRunner(Service):
         """Return how many equal leaves are listed along with the differing ones around them."""
         return 0
 
+    def _repairs_deadline(self, count: int) -> Instant:
+        """Return when a batch of repairs times out. All exchanges share one rate limit for them."""
+        most_us = 1_000_000 * _RUNNING_MAX * count // self._limits.exchange_keys_per_s
+        return Instant(self._now + ANSWER_US + 2 * most_us)
+
     def _on_timeout(self) -> None:
         """Handle a request to which the peer has not responded."""
 
     def _rest(self, run: Run) -> None:
         """Delay the next exchange, to leave time for client requests."""
-        self._rests_until = max(self._rests_until, rests_until(run.since, self.now))
+        self._rests_until = max(self._rests_until, rests_until(run.since, self._now))
 
     def _pause(self, run: Run, until: int) -> Steps[None]:
         """Let other exchanges run until an instant, and then wait for a place among them."""
@@ -277,7 +286,7 @@ class ExchangeRunner(Service):
                     raise _Aborted
                 return response.hashes
             case FetchKeys(start, end, limit):
-                page = self.store.scan(Family.RECORDS, start, end, limit)
+                page = self._runner.store.scan(Family.RECORDS, start, end, limit)
                 ours = page_of(page, self._holdings.trees, view)
                 request = KeysRequest(0, view.partition, start, end or b"", limit)
                 return ours, _page_in((yield from self._ask(peer, request)))
@@ -290,10 +299,9 @@ class ExchangeRunner(Service):
             case Pause():
                 if not run.begun.is_awaited:
                     self._rest(run)
-                yield from self._pause(run, self.now + 1_000 * self._limits.exchange_grace_ms)
-            case RepairKeys(keys):
-                repair = partial(self.repairer.repair, is_one_way=view.guest != 0)
-                return sum((yield Together([repair(key, peer, is_held=has) for key, has in keys])))
+                yield from self._pause(run, self._now + 1_000 * self._limits.exchange_grace_ms)
+            case RepairKeys():
+                return (yield from self._repair(run.begun, step))
             case _:
                 assert_never(step)
         return None
@@ -308,6 +316,15 @@ class ExchangeRunner(Service):
         if not (isinstance(response, expected) and response.is_known):
             raise _Aborted
         return response
+
+    def _repair(self, begun: ExchangeStart, step: RepairKeys) -> Steps[int]:
+        """Repair a batch of keys, and return how many of the repairs have succeeded."""
+        deadline = self._repairs_deadline(len(step.keys))
+        repair = partial(self.repairer.repair, is_one_way=begun.view.guest != 0, start_by=deadline)
+        results = yield Together([repair(key, begun.peer, is_held=has) for key, has in step.keys])
+        if self._now >= deadline:
+            raise _Aborted
+        return sum(results)
 
     def _stream(self, run: Run, step: StreamRecords) -> Steps[bytes | None]:
         """Store a batch of the peer's records, and let other exchanges run before the next."""
@@ -324,7 +341,7 @@ class ExchangeRunner(Service):
                 raise _Aborted
             keys, records = keys[count:], records[count:]
         run.tally.copied += len(batch.records)
-        free_at = self._copies.on_stored(batch, self.now)
+        free_at = self._copies.on_stored(batch, self._now)
         if batch.is_last or len(batch.records) < len(batch.keys):
             return None
         self._together = 1

@@ -13,9 +13,11 @@ are repaired at once, and at most `per_s` repairs start each second.
 
 from __future__ import annotations
 
+from typing import Any
+
 from kvnode.core.antientropy.congestion import CongestionWindow
 from kvnode.core.jobs.runner import Runner
-from kvnode.core.jobs.steps import Ask, Sleep, Steps
+from kvnode.core.jobs.steps import NEVER, Ask, Sleep, Steps
 from kvnode.core.jobs.window import Window
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, NodeNumber, ReplicaRead, ReplicaWrite, Status, WriteKind
@@ -26,6 +28,7 @@ _TURNS_MAX = 6
 agree after three merges, unless writes keep arriving.
 """
 _TIMEOUT_US = 5_000_000
+"""How long all the requests of one key's repair may take together."""
 
 
 class KeyRepairer:
@@ -58,7 +61,13 @@ class KeyRepairer:
         return self.window.admitted + self.window.waiting
 
     def repair(
-        self, key: StorageKey, peer: NodeNumber, *, is_held: bool, is_one_way: bool = False
+        self,
+        key: StorageKey,
+        peer: NodeNumber,
+        *,
+        is_held: bool,
+        is_one_way: bool = False,
+        start_by: Instant = NEVER,
     ) -> Steps[bool]:
         """Repair a key with a peer, and return whether each node has merged the other's record.
 
@@ -67,12 +76,15 @@ class KeyRepairer:
             peer: The other node.
             is_held: Whether this node has a record for the key.
             is_one_way: Send the local record, but do not merge the peer's.
+            start_by: The repair fails if the window has not admitted it before this instant.
         """
         merges = self._merge(key, peer, is_held=is_held, turns=1 if is_one_way else _TURNS_MAX)
-        return self.window.run(self._within_limits(peer, merges))
+        return self.window.run(self._within_limits(peer, merges, start_by))
 
-    def _within_limits(self, peer: NodeNumber, merges: Steps[bool]) -> Steps[bool]:
+    def _within_limits(self, peer: NodeNumber, merges: Steps[bool], start_by: int) -> Steps[bool]:
         runner = self._runner
+        if runner.tick.now >= start_by:
+            return False
         if (at := self._rate.reserve(runner.tick.now, 1, self._per_s)) > runner.tick.now:
             yield Sleep(at)
         began = runner.tick.now
@@ -85,8 +97,8 @@ class KeyRepairer:
         self, key: StorageKey, peer: NodeNumber, *, is_held: bool, turns: int
     ) -> Steps[bool]:
         source, target = (self._here, peer) if is_held else (peer, self._here)
-        read = ReplicaRead(0, key, self._deadline(), b"")
-        reply = (yield Ask({source: read}, _TIMEOUT_US)).get(source)
+        gives_up_at = self._deadline()
+        reply = yield from self._ask(source, ReplicaRead(0, key, gives_up_at, b""), gives_up_at)
         if reply is None or reply.status not in (Status.DONE, Status.UNPROVEN):
             return False
         if not reply.record:
@@ -100,13 +112,19 @@ class KeyRepairer:
             if self._congestion:
                 self._congestion.on_record(len(reply.record))
             write = ReplicaWrite(0, key, reply.record, self._deadline(), WriteKind.REPAIR, 0)
-            reply = (yield Ask({target: write}, _TIMEOUT_US)).get(target)
+            reply = yield from self._ask(target, write, gives_up_at)
             if reply is None or reply.status is not Status.DONE:
                 return False
             if not reply.record:
                 break
             source, target = target, source
         return True
+
+    def _ask(self, node: NodeNumber, request: ReplicaRead | ReplicaWrite, until: int) -> Steps[Any]:
+        """Return a node's reply, or None if it does not arrive before an instant."""
+        if (left_us := until - self._runner.tick.now) <= 0:
+            return None
+        return (yield Ask({node: request}, left_us)).get(node)
 
     def _deadline(self) -> Instant:
         return Instant(self._runner.tick.now + _TIMEOUT_US)

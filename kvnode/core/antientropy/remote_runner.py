@@ -10,6 +10,8 @@ from typing import Any
 
 from kvnode.core.antientropy.exchange import PAGE
 from kvnode.core.antientropy.exchange_runner import ExchangeRunner, Name
+from kvnode.core.jobs.steps import NEVER
+from kvnode.core.messages import Instant
 from kvnode.core.replica.hash_trees import LEAVES
 
 _RUNNING_MAX = 32
@@ -42,6 +44,10 @@ class RemoteExchangeRunner(ExchangeRunner):
         """List up to half a page of equal keys to save the round trips of a separate range."""
         leaves = LEAVES * len(self._holdings.proofs.owned())
         return PAGE // 2 * leaves // max(1, self._holdings.trees.census.records)
+
+    def _repairs_deadline(self, count: int) -> Instant:
+        """The link sets the pace of the repairs, and each of them has its own timeout."""
+        return NEVER
 
     def _on_timeout(self) -> None:
         self._width = max(1, self._width // 2)

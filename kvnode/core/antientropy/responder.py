@@ -41,9 +41,7 @@ from kvnode.core.features import PeerLevels
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner, TaskGroup
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    without_waiting,
-)
+from kvnode.core.jobs.steps import without_waiting
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.local_store import Page
 from kvnode.core.messages import Instant, NodeNumber, Outbox
@@ -259,9 +257,7 @@ class ExchangeResponder(Service):
 
     @property
     def in_flight(self) -> int:
-        """The number of store scans that are running to answer peers' requests for keys or
-        records.
-        """
+        """The number of peers' requests for keys or records that wait for their scan."""
         return len(self._scans)
 
     def on_topology(self, changed: Set[Partition]) -> None:

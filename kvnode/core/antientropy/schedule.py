@@ -50,17 +50,9 @@ from kvnode.core.background_messages import (
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner, TaskGroup
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Ask,
-    Sleep,
-    Steps,
-    Together,
-)
+from kvnode.core.jobs.steps import Ask, Sleep, Steps, Together
 from kvnode.core.keys import Partition
-from kvnode.core.messages import (
-    Instant,
-    NodeNumber,
-)
+from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.replica.node_clock import BadClockReport
 from kvnode.core.ring.partners import partners_of
 from kvnode.core.settings import Limits
@@ -258,9 +250,10 @@ class ExchangeSchedule(Service):
     # ---- comparing root hashes with peers (sweeps) ---------------------------------------
 
     def _sweep(self, number: NodeNumber, peer: _Peer) -> Steps[None]:
+        """Compare root hashes with a peer, round after round, until the peer goes down."""
         while True:
             yield Sleep(peer.next_at)
-            if self.now >= peer.next_at:
+            if self.now >= peer.next_at:  # `_hurry` also ends the sleep for a later instant.
                 self._begin_sweep(number, peer)
             while roots := self._next_roots(number, peer):
                 responses = yield Ask({number: RootsRequest(0, roots)}, ANSWER_US, durable=True)

@@ -16,11 +16,7 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Sleep,
-    Steps,
-    Until,
-)
+from kvnode.core.jobs.steps import Sleep, Steps, Until
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.local_store import Page
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees, fingerprint_of_any

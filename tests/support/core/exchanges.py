@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import Counter
 
 from kvnode.core.antientropy.responder import PeerClocks
+from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
-from kvnode.core.messages import (
-    NodeNumber,
-)
+from kvnode.core.messages import NodeNumber, Outbox
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Context, Record
@@ -40,9 +39,23 @@ def unlinked(
 def run(cluster: Cluster, seconds: float) -> None:
     """Let the background services notice what the test has changed directly, and advance time."""
     for number, host in cluster.hosts.items():
-        host.background.registry.wake()
+        host.node.runner.wake()
         cluster.turn(number)
     cluster.advance(seconds)
+
+
+def answer_requests(host: Host, sender: int, *requests) -> Outbox:
+    """Hand requests to a node in one turn, and return the messages of that turn and of the turns
+    in which its tasks continue.
+    """
+    sent, events = Outbox(), [BackgroundRequests(sender, requests)]
+    while events:
+        out = host.turn(*events).out
+        for is_held, messages in ((False, out.peers), (True, out.held_peers)):
+            for message in messages.get(sender, ()):
+                sent.send(sender, message, durable=is_held)
+        events = out.resumes
+    return sent
 
 
 def traffic(cluster: Cluster) -> Counter[str]:

@@ -92,8 +92,8 @@ class WideCluster(Cluster):
 
     def deliver(self):
         """Deliver the messages within the regions, and those that have crossed the link."""
-        while self.network or self.scans or (self._crossing and self._crossing[0][0] <= self.now):
-            while self.scans:
+        while self.network or self.resumes or (self._crossing and self._crossing[0][0] <= self.now):
+            while self.resumes:
                 self.step()
             arrived = []
             while self.network:

@@ -322,12 +322,12 @@ def test_lock_that_is_written_without_pause_does_not_keep_ballots_open():
             return receiver == last
         if {sender, receiver} != {last} and last in (sender, receiver) and is_about_key(message):
             waiting, is_writing = [*cluster.network], True
-            scans = [*cluster.scans]
+            resumes = [*cluster.resumes]
             cluster.network.clear()
-            cluster.scans.clear()
+            cluster.resumes.clear()
             assert call(cluster, ADD, amount=1, is_exclusive=True).verdict is Verdict.WON
             cluster.network += waiting
-            cluster.scans += scans
+            cluster.resumes += resumes
             is_writing = False
         return False
 

@@ -332,7 +332,7 @@ def test_rate_limit_holds_although_each_partition_fits_in_one_slice() -> None:
     for partition in partitions:
         lose(one, partition)
     run(cluster, 10)
-    assert 0 < one.background.schedule.exchanges.copies.records < 160
+    assert 0 < one.background.schedule.copies.records < 160
 
 
 @pytest.mark.slow
@@ -341,9 +341,9 @@ def test_interrupted_streaming_resumes_with_the_missing_records() -> None:
     keys = keys_of(0, 4 * SLICE)
     fill(keys, one, two)
     lose(one, P)
-    cluster.drops = lambda *_: one.background.schedule.exchanges.copies.records >= 2 * SLICE
+    cluster.drops = lambda *_: one.background.schedule.copies.records >= 2 * SLICE
     run(cluster, 4)
-    before = one.background.schedule.exchanges.copies.records
+    before = one.background.schedule.copies.records
     assert 2 * SLICE <= before < 4 * SLICE
     cluster.drops = nothing
     cluster.disconnect(1, 2)
@@ -351,7 +351,7 @@ def test_interrupted_streaming_resumes_with_the_missing_records() -> None:
     run(cluster, 10)
     assert_equal(one, two)
     # Received records are not resent, except in the leaf where streaming stopped.
-    assert one.background.schedule.exchanges.copies.records <= 4 * SLICE + PAGE
+    assert one.background.schedule.copies.records <= 4 * SLICE + PAGE
 
 
 def test_unproven_replica_missing_few_keys_is_repaired_without_streaming() -> None:
@@ -364,7 +364,7 @@ def test_unproven_replica_missing_few_keys_is_repaired_without_streaming() -> No
     one.replica.proofs.mark_unproven([P])
     run(cluster, 10)
     assert_equal(one, two)
-    assert one.background.schedule.exchanges.copies.records == 0
+    assert one.background.schedule.copies.records == 0
     assert one.background.schedule.progress.repaired == 20
 
 
@@ -386,7 +386,7 @@ def test_peer_that_returns_only_fingerprints_is_compared_key_by_key() -> None:
     plant(one, keys[0], of(keys[0], "a1"))
     run(cluster, 20)
     assert_equal(one, two)
-    assert one.background.schedule.exchanges.copies.records == 0
+    assert one.background.schedule.copies.records == 0
 
 
 def test_differing_leaf_ranges_merge_across_leaves_empty_on_both_sides() -> None:

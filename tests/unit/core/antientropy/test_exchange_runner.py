@@ -3,315 +3,349 @@
 from __future__ import annotations
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.exchange_runner import ExchangeRunner
+from kvnode.core.antientropy.exchange_runner import ANSWER_US, ExchangeRunner
+from kvnode.core.antientropy.key_repair import KeyRepairer
+from kvnode.core.antientropy.remote_runner import RemoteExchangeRunner
 from kvnode.core.antientropy.responder import ExchangeStart, PeerClocks
+from kvnode.core.antientropy.streaming import StreamReceiver
 from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
+from kvnode.core.jobs.steps import NEVER
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import Instant, Outbox, PeerMessage, Scan
-from kvnode.core.replica.hash_trees import GROUP_LEAVES
+from kvnode.core.messages import Outbox, PeerMessage, ReplicaRead, Resume
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
-from tests.support.core.exchanges import run, three_owners, unlinked
-from tests.support.core.host import Host
-from tests.support.core.services import TAG, new_ids, tick
+from tests.support.core.exchanges import three_owners
+from tests.support.core.host import LIMITS, Host
+from tests.support.core.services import TaskRig
+from tests.unit.core.builders import NOW, SECOND_US
+
+GRACE_US = 1_000 * LIMITS.exchange_grace_ms
 
 
-class Ended:
-    """Node 1's exchange runner, with the result of each exchange that has ended."""
+class Rig(TaskRig):
+    """Node 1's exchange runner, with a queued exchange with node 2 for each partition."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits=LIMITS, *, count=32, is_busy=False, is_remote=False, **fields):
+        """`fields` override those of each `ExchangeStart`."""
+        super().__init__()
         topology = three_owners(nodes=2, bits=5)
-        host = self.host = Host(1, topology, Limits())
-        holdings = host.background.holdings
+        self.host, self.is_busy, self.is_full = Host(1, topology), is_busy, False
         self.complete: dict[Partition, bool] = {}
-        self.scans: list[Scan] = []
-        self.runs = ExchangeRunner(
-            holdings,
-            host.background.schedule.repairer,
-            Limits(),
-            new_ids(),
-            store=lambda *_: True,
-            on_end=self._on_end,
-            on_capacity=lambda _: None,
-        )
-        for number in range(32):
+        """The result of each exchange that has ended."""
+        self.stored: list[StorageKey] = []
+        self.held: list[PeerMessage] = []
+        """The requests that waited for the WAL sync."""
+        window, per_s = limits.exchange_window, limits.exchange_keys_per_s
+        self.repairer = KeyRepairer(self.runner, 1, window=window, per_s=per_s)
+        arguments = (self.runner, self.host.background.holdings, self.repairer, limits)
+        options = {
+            "copies": StreamReceiver(limits.transfer_bytes_per_s, self._store),
+            "on_end": self._on_end,
+            "is_yielding": lambda: self.is_busy,
+        }
+        self.runs = ExchangeRunner(*arguments, **options)
+        if is_remote:
+            self.runs = RemoteExchangeRunner(self.runs, *arguments, **options)
+        for number in range(count):
             view = shared(topology, 1, 2, Partition(number))
-            assert view is not None
-            received = PeerClocks(b"", is_proven=True)
-            self.runs.add(ExchangeStart(2, view, b"", 0, received))
+            begun = ExchangeStart(2, view, b"", 0, PeerClocks(b"", is_proven=True))
+            self.runs.add(begun._replace(**fields))
+        self.group.start(None, self.runs.run())
 
-    def _on_end(
-        self,
-        begun: ExchangeStart,
-        _tally: object,
-        is_complete: bool,
-        _now: Instant,
-        _out: Outbox,
-    ) -> None:
+    def _store(self, key, _record):
+        self.stored.append(key)
+        return not self.is_full
+
+    def _on_end(self, begun, _tally, is_complete):
         self.complete[begun.view.partition] = is_complete
 
-    def time(self, at: int, *, is_busy: bool = False) -> list[PeerMessage]:
-        out = Outbox()
-        self.runs.on_time(Instant(at), out, is_busy=is_busy)
-        self.scans += out.scans
-        return out.peers.get(2, [])
+    def turn(self, *events) -> Outbox:
+        out = super().turn(*events)
+        self.held += out.held_peers.get(2, ())
+        return out
 
-    def asked(self, at: int) -> list[PeerMessage]:
-        """Advance time under client load, and return the requests that wait for the WAL sync."""
-        out = Outbox()
-        self.runs.on_time(Instant(at), out, is_busy=True)
-        return out.held_peers.get(2, [])
+    def time(self, offset_us: int) -> list[PeerMessage]:
+        """Advance to an instant, and return the requests since the last call."""
+        self.advance(NOW + offset_us - self.now)
+        sent, self.sent = self.sent, []
+        return [message for _, message in sent]
+
+    def answer(self, response, offset_us: int) -> None:
+        """Deliver node 2's response at an instant."""
+        self.advance(NOW + offset_us - self.now)
+        self.respond(2, response)
 
 
 def test_eight_exchanges_run_concurrently_and_the_rest_are_queued() -> None:
-    ended = Ended()
-    requests = ended.time(0)
-    assert len(requests) == 8
-    assert ended.runs.in_flight == 32
-    assert ended.time(1) == []
+    rig = Rig()
+    assert len(rig.time(0)) == 8
+    assert rig.runs.in_flight == 32
+    assert rig.runner.due_at == NOW + ANSWER_US
 
 
 def test_under_client_load_exchanges_run_singly_and_pause_three_times_their_duration() -> None:
-    ended = Ended()
-    (request,) = ended.time(0, is_busy=True)
-    assert ended.time(40_000, is_busy=True) == []
-    ended.runs.on_response(2, HashesResponse(request.id, False, ()), Instant(50_000), Outbox())
-    assert len(ended.complete) == 1
-    assert ended.time(50_000, is_busy=True) == []
-    assert ended.runs.next_wake() == 200_000
-    assert ended.time(199_999, is_busy=True) == []
-    assert len(ended.time(200_000, is_busy=True)) == 1
-
-
-def in_doubt() -> Ended:
-    """Return a runner whose node is a pending replica of all partitions and serves no reads."""
-    ended = Ended()
-    ended.host.replica.proofs.mark_unproven(map(Partition, range(32)))
-    for name, begun in ended.runs._queue.items():
-        ended.runs._queue[name] = begun._replace(unproven_generation=1, may_copy=True)
-    return ended
-
-
-def answer(ended: Ended, request: PeerMessage, at: int, *, is_last: bool) -> None:
-    assert isinstance(request, KeysRequest)
-    assert request.wants_records
-    key = StorageKey(request.start + b"k")
-    response = KeysResponse(request.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
-    ended.runs.on_response(2, response, Instant(at), Outbox())
-
-
-def test_under_client_load_pending_replica_ramps_up_streaming_of_small_partitions() -> None:
-    ended = in_doubt()
-    requests = ended.asked(0)
-    assert len(requests) == 8
-    for request in requests:
-        answer(ended, request, 100_000, is_last=True)
-    assert len(ended.asked(100_000)) == 16  # no pause: the time was spent on the round trip
+    rig = Rig(is_busy=True)
+    (request,) = rig.time(0)
+    rig.answer(HashesResponse(request.id, False, ()), 50_000)
+    assert len(rig.complete) == 1
+    assert rig.time(199_999) == []
+    assert len(rig.time(200_000)) == 1
 
 
 def test_under_client_load_exchanges_for_an_altered_keyspace_run_concurrently() -> None:
-    ended, out = Ended(), Outbox()
-    for name, begun in ended.runs._queue.items():
-        ended.runs._queue[name] = begun._replace(since=2)
-    ended.runs.on_time(Instant(0), out, is_busy=True)
-    assert len(out.peers[2]) == 8
-
-
-def test_under_client_load_pending_replica_pauses_between_slices_of_large_partitions() -> None:
-    ended = in_doubt()
-    for request in ended.asked(0):
-        answer(ended, request, 40_000, is_last=False)
-    assert ended.asked(40_000) == []
-    assert ended.runs.next_wake() == 160_000
-    (request,) = ended.asked(160_000)
-    answer(ended, request, 170_000, is_last=False)
-    assert ended.runs.next_wake() == 200_000
-    assert len(ended.asked(200_000)) == 1
+    assert len(Rig(is_busy=True, since=2).time(0)) == 8
 
 
 def test_throttle_pause_is_capped_at_one_second_and_ends_with_the_client_load() -> None:
-    ended = Ended()
-    (request,) = ended.time(0, is_busy=True)
-    ended.runs.on_response(2, HashesResponse(request.id, False, ()), Instant(4_000_000), Outbox())
-    ended.time(4_000_000, is_busy=True)
-    assert ended.runs.next_wake() == 5_000_000
-    assert len(ended.time(4_000_001)) == 8
-
-
-def test_unanswered_exchange_times_out_and_frees_its_slot() -> None:
-    ended = Ended()
-    ended.time(0)
-    wake = ended.runs.next_wake()
-    assert wake is not None
-    assert len(ended.time(wake)) == 8
-    assert len(ended.complete) == 8
-    assert not any(ended.complete.values())
-
-
-def test_losing_the_peer_ends_running_and_queued_exchanges() -> None:
-    ended = Ended()
-    ended.time(0)
-    ended.runs.on_down(2)
-    assert ended.runs.in_flight == 0
-    # Each is reported, because progress counts them all as running.
-    assert len(ended.complete) == 32
-    assert not any(ended.complete.values())
-    assert ended.runs.next_wake() is None
-
-
-def test_stopping_some_partitions_does_not_affect_the_others() -> None:
-    ended = Ended()
-    ended.time(0)
-    ended.runs.stop({Partition(0), Partition(31)})
-    assert ended.complete == {0: False, 31: False}
-    assert ended.runs.in_flight == 30
+    rig = Rig(is_busy=True)
+    (request,) = rig.time(0)
+    rig.answer(HashesResponse(request.id, False, ()), 4_000_000)
+    assert rig.runner.due_at == NOW + 5_000_000
+    rig.is_busy = False
+    rig.runner.wake()
+    assert len(rig.time(4_000_001)) == 8
 
 
 def test_queued_partition_counts_as_in_progress() -> None:
-    ended = Ended()
-    assert ended.runs.is_in_flight(2, Partition(31))
-    assert not ended.runs.is_in_flight(3, Partition(31))
-    ended.time(0)
-    assert ended.runs.is_in_flight(2, Partition(0))
+    rig = Rig()
+    assert rig.runs.is_in_flight(2, Partition(31))
+    assert not rig.runs.is_in_flight(3, Partition(31))
+    rig.time(0)
+    assert rig.runs.is_in_flight(2, Partition(0))
 
 
-def test_response_with_wrong_number_of_hashes_aborts_the_exchange() -> None:
-    ended = Ended()
-    request = ended.time(0)[0]
-    ended.runs.on_response(2, HashesResponse(request.id, True, (1, 2, 3)), Instant(1), Outbox())
-    assert ended.complete == {Partition(0): False}
+# ---- streaming ----------------------------------------------------------------------------------
 
 
-def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
-    cluster = unlinked(three_owners(nodes=2))
-    answers: list[tuple[int, int, PeerMessage]] = []
+def pending(limits: Limits = LIMITS, **options) -> Rig:
+    """Return a runner whose node is a pending replica of all partitions."""
+    rig = Rig(limits, unproven_generation=1, may_copy=True, **options)
+    rig.host.replica.proofs.mark_unproven(map(Partition, range(32)))
+    return rig
 
-    def twice(source: int, target: int, message: PeerMessage) -> bool:
-        if type(message).__name__.endswith("Response"):
-            out = Outbox()
-            cluster[target].background.schedule.on_response(9, message, tick(cluster.now, out))
-            assert out.peers == out.held_peers == {}
-            answers.append((source, target, message))
-        return False
 
-    cluster.drops = twice
-    cluster.connect(1, 2)
-    run(cluster, 5)
-    for source, target, message in answers:
-        out = Outbox()
-        cluster[target].background.schedule.on_response(source, message, tick(cluster.now, out))
-        assert out.peers == out.held_peers == {}
-    assert answers
+def batch_for(request: PeerMessage, *, is_last: bool, count: int = 1) -> KeysResponse:
+    assert isinstance(request, KeysRequest)
+    assert request.wants_records
+    keys = tuple(StorageKey(request.start + b"%d" % number) for number in range(count))
+    return KeysResponse(
+        request.id, True, keys, (), is_last, keys[-1], (Encoded(b"record"),) * count
+    )
+
+
+def test_under_client_load_pending_replica_ramps_up_streaming_of_small_partitions() -> None:
+    rig = pending(is_busy=True)
+    requests = rig.time(0)
+    assert len(requests) == 8
+    for request in requests:
+        rig.answer(batch_for(request, is_last=True), 100_000)
+    assert len(rig.time(100_000)) == 16  # no pause: the time was spent on the round trip
+
+
+def test_under_client_load_pending_replica_pauses_between_slices_of_large_partitions() -> None:
+    rig = pending(is_busy=True)
+    for request in rig.time(0):
+        rig.answer(batch_for(request, is_last=False), 40_000)
+    assert rig.time(159_999) == []
+    (request,) = rig.time(160_000)
+    rig.answer(batch_for(request, is_last=False), 170_000)
+    assert rig.time(199_999) == []
+    assert len(rig.time(200_000)) == 1
+
+
+def test_next_batch_is_requested_within_the_rate_limit_and_once_the_last_is_durable() -> None:
+    rig = pending(Limits(transfer_bytes_per_s=1 << 20), count=1)
+    (first,) = rig.time(0)
+    batch = batch_for(first, is_last=False)._replace(records=(Encoded(bytes(1 << 20)),))
+    rig.answer(batch, 0)
+    assert rig.time(SECOND_US - 1) == []
+    (second,) = rig.time(SECOND_US)
+    assert second.start == batch.covered + b"\x00"
+    assert rig.held == [first, second]
+
+
+def fetched_in_part(rig: Rig) -> tuple[KeysResponse, list[Resume]]:
+    """Stream three records, of which a turn reads one. Return them and the next turn's events."""
+    batch = batch_for(*rig.time(0), is_last=True, count=3)
+    rig.runner.on_response(2, batch)
+    (fetch,) = rig.turn().resumes
+    events = rig.turn(Resume(fetch.id, fetch.keys[:1])).resumes
+    assert rig.stored == [batch.keys[0]]
+    return batch, events
+
+
+def test_streamed_batch_is_stored_completely_even_if_that_takes_several_turns() -> None:
+    rig = pending(count=1)
+    batch, events = fetched_in_part(rig)
+    rig.turn(*events)
+    assert rig.stored == [*batch.keys]
+
+
+def test_rest_of_a_streamed_batch_is_dropped_if_the_partition_loses_data_again() -> None:
+    rig = pending(count=1)
+    _, events = fetched_in_part(rig)
+    rig.host.replica.proofs.mark_unproven([Partition(0)])
+    rig.turn(*events)
+    assert (len(rig.stored), rig.complete) == (1, {0: False})
+
+
+def test_streamed_record_that_cannot_be_stored_aborts_the_exchange() -> None:
+    rig = pending(count=1)
+    rig.is_full = True
+    rig.answer(batch_for(*rig.time(0), is_last=False), 0)
+    assert rig.complete == {0: False}
+    assert rig.time(SECOND_US) == []
+
+
+def test_queued_exchanges_that_are_outdated_do_not_raise_the_concurrency_limit() -> None:
+    rig = pending(is_busy=True)
+    rig.host.replica.proofs.mark_unproven(map(Partition, range(10)))
+    assert len(rig.time(0)) == 8
+    assert len(rig.complete) == 10
 
 
 # ---- pauses -------------------------------------------------------------------------------------
 
-GRACE_US = 1_000 * Limits().exchange_grace_ms
 
+def list_extra_keys(rig: Rig, count: int = 1) -> tuple[int, list[PeerMessage]]:
+    """Respond as a peer that has `count` extra keys in each partition, until no request is left.
 
-def to_a_pause(ended: Ended, at: int) -> int:
-    """Answer requests until every exchange is in its grace period, and return their number.
-
-    The responses are those of a peer that has one extra key in each partition.
+    Returns the number of listings, and the requests of the repairs.
     """
-    paused = 0
-    requests = ended.time(at)
-    while requests:
-        out = Outbox()
+    listings, repairs = 0, []
+    while requests := rig.time(0):
         for request in requests:
             if isinstance(request, HashesRequest):
-                hashes = (1, *(0 for _ in range(31)))
-                ended.runs.on_response(
-                    2, HashesResponse(request.id, True, hashes), Instant(at), out
-                )
+                rig.respond(2, HashesResponse(request.id, True, (1, *[0] * 31)))
+            elif isinstance(request, KeysRequest):
+                keys = tuple(StorageKey(request.start + b"%d" % each) for each in range(count))
+                rig.respond(2, KeysResponse(request.id, True, keys, (7,) * count, True, b""))
+                listings += 1
             else:
-                assert isinstance(request, KeysRequest)
-                key = StorageKey(request.start + b"k")
-                response = KeysResponse(request.id, True, (key,), (7,), is_last=True, covered=b"")
-                ended.runs.on_response(2, response, Instant(at), out)
-                paused += 1
-        for scan in ended.scans + out.scans:
-            ended.runs.on_scanned(scan.id, [], Instant(at), out)
-        ended.scans.clear()
-        requests = [*out.peers.get(2, []), *ended.time(at)]
-    return paused
+                repairs.append(request)
+    return listings, repairs
 
 
 def test_paused_exchanges_free_their_slots() -> None:
-    ended = Ended()
-    assert to_a_pause(ended, 0) == 32
-    assert ended.runs.next_wake() == GRACE_US
-    assert ended.complete == {}
+    rig = Rig()
+    assert list_extra_keys(rig) == (32, [])
+    assert rig.runner.due_at == NOW + GRACE_US
+    assert rig.complete == {}
 
 
 def test_paused_exchanges_resume_eight_at_a_time() -> None:
-    ended = Ended()
-    to_a_pause(ended, 0)
-    requests = ended.time(GRACE_US)
-    assert len(requests) == 8
-    assert all(isinstance(request, KeysRequest) for request in requests)
+    rig = Rig()
+    list_extra_keys(rig)
+    requests = rig.time(GRACE_US)
+    assert [*map(type, requests)] == [KeysRequest] * 8
     # The other exchanges are due but do not wake the node. They resume when a slot is free.
-    wake = ended.runs.next_wake()
-    assert wake is not None
-    assert wake > GRACE_US
-    response = KeysResponse(requests[0].id, False, (), (), is_last=True, covered=b"")
-    ended.runs.on_response(2, response, Instant(wake), Outbox())
-    assert len(ended.complete) == 1
-    assert len(ended.time(GRACE_US + 1)) == 1
+    assert rig.runner.due_at == NOW + GRACE_US + ANSWER_US
+    rig.respond(2, KeysResponse(requests[0].id, False, (), (), is_last=True, covered=b""))
+    assert len(rig.complete) == 1
+    assert len(rig.time(GRACE_US)) == 1
 
 
 # ---- aborted exchanges ---------------------------------------------------------------------------
 
 
-def test_unexpected_responses_and_scan_results_are_ignored() -> None:
-    ended = Ended()
-    requests = ended.time(0)
-    out = Outbox()
-    ended.runs.on_response(2, HashesResponse(TAG | 999, True, ()), Instant(1), out)
-    ended.runs.on_response(3, HashesResponse(requests[0].id, True, (1, 2, 3)), Instant(1), out)
-    ended.runs.on_scanned(TAG | 999, [], Instant(1), out)
-    # The exchange is waiting for the peer, not for a scan.
-    ended.runs.on_scanned(requests[0].id, [], Instant(1), out)
-    assert (ended.complete, out.peers, out.scans) == ({}, {}, [])
+def test_unanswered_exchange_times_out_and_frees_its_slot() -> None:
+    rig = Rig()
+    rig.time(0)
+    assert len(rig.time(ANSWER_US)) == 8
+    assert [*rig.complete.values()] == [False] * 8
 
 
-def test_unreadable_local_range_aborts_the_exchange() -> None:
-    ended = Ended()
-    request = ended.time(0)[0]
-    out = Outbox()
-    ended.runs.on_response(
-        2, HashesResponse(request.id, True, (1, *(0 for _ in range(31)))), Instant(1), out
-    )
-    (leaves,) = out.peers[2]
-    hashes = (1, *(0 for _ in range(GROUP_LEAVES - 1)))
-    ended.runs.on_response(2, HashesResponse(leaves.id, True, hashes), Instant(2), out)
-    (scan,) = out.scans
-    ended.runs.on_scanned(scan.id, None, Instant(3), out)
-    assert ended.complete == {Partition(0): False}
+def test_timeouts_narrow_the_number_of_exchanges_with_other_regions() -> None:
+    rig = Rig(is_remote=True, is_busy=True)
+    assert len(rig.time(0)) == 32
+    rig.time(ANSWER_US)
+    for number in range(4):
+        view = rig.host.background.holdings.shared(2, number)
+        rig.runs.add(ExchangeStart(2, view, b"", 0, PeerClocks(b"", is_proven=True)))
+    rig.runner.wake()
+    assert len(rig.time(2 * ANSWER_US - 1)) == 1
 
 
-def test_queued_exchange_wakes_the_node_immediately_if_a_slot_is_free() -> None:
-    ended = Ended()
-    assert ended.runs.next_wake() == 0
-    ended.time(0)
-    wake = ended.runs.next_wake()
-    assert wake is not None
-    assert wake > 0
+def repairing(**options) -> Rig:
+    """Return a runner whose one exchange repairs 100 keys, one at a time, without any response."""
+    rig = Rig(Limits(exchange_window=1), count=1, since=2, **options)
+    _, (read,) = list_extra_keys(rig, 100)
+    assert isinstance(read, ReplicaRead)
+    assert rig.repairer.in_flight == 100
+    return rig
+
+
+def test_exchange_whose_repairs_get_no_response_does_not_wait_for_a_timeout_of_each() -> None:
+    rig = repairing()
+    rig.time(2 * ANSWER_US)
+    assert rig.complete == {0: False}
+    assert rig.repairer.in_flight == 0
+
+
+def test_repairs_with_another_region_may_take_as_long_as_the_link_needs() -> None:
+    rig = repairing(is_remote=True)
+    assert len(rig.time(10 * ANSWER_US)) == 10
+    assert rig.complete == {}
+
+
+def test_aborting_an_exchange_ends_its_running_and_queued_repairs() -> None:
+    rig = repairing()
+    rig.runs.abort(lambda name: name[0] == 9)
+    assert rig.repairer.in_flight == 100
+    rig.runs.abort(lambda name: name[0] == 2)
+    assert rig.repairer.in_flight == 0
+    assert rig.time(2 * ANSWER_US) == []
+
+
+def test_losing_the_peer_ends_running_and_queued_exchanges() -> None:
+    rig = Rig()
+    rig.time(0)
+    rig.runs.abort(lambda name: name[0] == 2)
+    assert rig.runs.in_flight == 0
+    # Each is reported, because progress counts them all as running.
+    assert [*rig.complete.values()] == [False] * 32
+    assert rig.time(0) == []
+    assert rig.runner.due_at == NEVER
+
+
+def test_stopping_some_partitions_gives_their_slots_to_the_others_at_once() -> None:
+    rig = Rig()
+    rig.time(0)
+    rig.runs.abort(lambda name: name[1] in (0, 31))
+    assert rig.complete == {0: False, 31: False}
+    assert rig.runs.in_flight == 30
+    assert len(rig.time(0)) == 1
+
+
+def test_response_with_wrong_number_of_hashes_aborts_the_exchange() -> None:
+    rig = Rig()
+    rig.respond(2, HashesResponse(rig.time(0)[0].id, True, (1, 2, 3)))
+    assert rig.complete == {0: False}
+
+
+def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
+    rig = Rig(count=1)
+    (request,) = rig.time(0)
+    response = HashesResponse(request.id, True, (1, *[0] * 31))
+    rig.respond(3, response)
+    rig.respond(2, response._replace(id=request.id + 999))
+    assert rig.time(0) == []
+    for _ in range(2):
+        rig.respond(2, response)
+    assert [*map(type, rig.time(0))] == [HashesRequest]
 
 
 def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
-    ended = Ended()
-    ended.host.replica.proofs.mark_unproven([Partition(0)])
-    requests = ended.time(0)
-    assert len(requests) == 8
-    assert ended.complete == {Partition(0): False}
+    rig = Rig()
+    rig.host.replica.proofs.mark_unproven([Partition(0)])
+    assert len(rig.time(0)) == 8
+    assert rig.complete == {0: False}
 
 
 def test_running_exchange_aborts_on_next_response_if_its_partition_becomes_unproven() -> None:
-    ended = Ended()
-    request = ended.time(0)[0]
-    ended.host.replica.proofs.mark_unproven([Partition(0)])
-    out = Outbox()
-    ended.runs.on_response(2, HashesResponse(request.id, True, tuple(range(32))), Instant(1), out)
-    assert ended.complete == {Partition(0): False}
-    assert out.peers == {}
+    rig = Rig(count=1)
+    (request,) = rig.time(0)
+    rig.host.replica.proofs.mark_unproven([Partition(0)])
+    rig.respond(2, HashesResponse(request.id, True, tuple(range(32))))
+    assert rig.complete == {0: False}
+    assert rig.time(0) == []

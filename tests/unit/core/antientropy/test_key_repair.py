@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.antientropy.key_repair import KeyRepairer
+from kvnode.core.jobs.steps import NEVER
 from kvnode.core.messages import (
-    Instant,
-    Outbox,
     PeerMessage,
     ReplicaRead,
     ReplicaReadReply,
@@ -17,55 +16,52 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.versions.record import Encoded
-from tests.support.core.services import TAG, new_ids
-from tests.unit.core.builders import KEY, NOW, at
+from tests.support.core.services import TaskRig
+from tests.unit.core.builders import KEY, at
 
 ME, PEER = 1, 2
 OURS, THEIRS, BOTH = Encoded(b"ours"), Encoded(b"theirs"), Encoded(b"both")
 NOTHING = Encoded(b"")
 
 
-class Harness:
+class Harness(TaskRig):
     """Drives a KeyRepairer and records its messages and results."""
 
     def __init__(self, *, window: int = 4, per_s: int = 1_000) -> None:
-        self.repairer = KeyRepairer(ME, new_ids(), window=window, per_s=per_s)
-        self.done: list[bool] = []
-        self.now = NOW
-        self.repairer.on_time(NOW, Outbox())
+        super().__init__()
+        self.repairer = KeyRepairer(self.runner, ME, window=window, per_s=per_s)
+        self._started = self._reported = 0
 
-    def repair(self, *, is_held: bool = True, is_one_way: bool = False) -> None:
-        self.repairer.repair(KEY, PEER, self._on_done, is_held=is_held, is_one_way=is_one_way)
+    @property
+    def done(self) -> list[bool]:
+        return [*self.results.values()]
+
+    def repair(self, *, is_held: bool = True, **options) -> None:
+        self._started += 1
+        self.start(self.repairer.repair(KEY, PEER, is_held=is_held, **options), self._started)
 
     def time(self, offset_us: int) -> list[tuple[int, PeerMessage]]:
-        out = Outbox()
-        self.now = at(offset_us)
-        self.repairer.on_time(self.now, out)
-        return sent(out)
+        """Advance to an instant, and return the messages that have not been returned yet."""
+        self.advance(at(offset_us) - self.now)
+        return self._news()
 
     def read(
         self, sender: int, record: Encoded, status: Status = Status.DONE, number: int = 1
     ) -> list[tuple[int, PeerMessage]]:
-        out = Outbox()
-        reply = ReplicaReadReply(TAG | number, status, record, covers=False)
-        self.repairer.on_read_reply(sender, reply, self.now, out)
-        return sent(out)
+        """Reply to the read that was sent as message `number`."""
+        self.respond(sender, ReplicaReadReply(self.sent[number - 1][1].id, status, record, False))
+        return self._news()
 
     def merged(
         self, sender: int, record: Encoded = NOTHING, status: Status = Status.DONE
     ) -> list[tuple[int, PeerMessage]]:
-        out = Outbox()
-        reply = ReplicaWriteReply(TAG | 1, status, record)
-        self.repairer.on_write_reply(sender, reply, self.now, out)
-        return sent(out)
+        """Reply to the latest message."""
+        self.respond(sender, ReplicaWriteReply(self.sent[-1][1].id, status, record))
+        return self._news()
 
-    def _on_done(self, is_repaired: bool, _now: Instant, _out: Outbox) -> None:
-        self.done.append(is_repaired)
-
-
-def sent(out: Outbox) -> list[tuple[int, PeerMessage]]:
-    assert not out.held_peers
-    return [(node, message) for node, queue in out.peers.items() for message in queue]
+    def _news(self) -> list[tuple[int, PeerMessage]]:
+        news, self._reported = self.sent[self._reported :], len(self.sent)
+        return news
 
 
 def is_repair(message: PeerMessage, record: Encoded) -> bool:
@@ -185,14 +181,36 @@ def test_response_after_the_timeout_is_ignored() -> None:
     assert harness.merged(PEER) == []
 
 
+def test_requests_of_one_repair_share_a_timeout_of_five_seconds() -> None:
+    harness = Harness()
+    harness.repair()
+    harness.time(4_000_000)
+    harness.read(ME, OURS)
+    harness.time(4_999_999)
+    assert harness.done == []
+    harness.time(5_000_000)
+    assert harness.done == [False]
+
+
+def test_record_read_before_a_long_wait_for_disk_space_is_not_sent() -> None:
+    harness = Harness()
+    harness.group.needs_disk_space = True
+    harness.repair()
+    harness.time(0)
+    harness.flags["has_disk_space"] = False
+    assert harness.read(ME, OURS) + harness.time(60_000_000) == []
+    harness.flags.clear()
+    assert harness.time(62_000_000) == []
+    assert harness.done == [False]
+
+
 def test_repairs_in_flight_are_limited_by_the_window() -> None:
     harness = Harness(window=4)
     for _ in range(10):
         harness.repair()
     assert len(harness.time(0)) == 4
     assert harness.time(1_000_000) == []
-    harness.read(ME, NOTHING)
-    assert len(harness.time(1_000_001)) == 1
+    assert len(harness.read(ME, NOTHING)) == 1
 
 
 def test_repairs_start_no_faster_than_the_rate_limit() -> None:
@@ -201,27 +219,16 @@ def test_repairs_start_no_faster_than_the_rate_limit() -> None:
         harness.repair()
     begun = len(harness.time(0))
     for number in range(1, 5):
-        harness.read(ME, NOTHING, number=number)
+        assert harness.read(ME, NOTHING, number=number) == []
     assert begun == 4  # the initial burst, which is at most one window
     assert harness.time(100_000) == []
-    wake = harness.repairer.next_wake(harness.now)
-    assert wake is not None
-    assert at(100_000) < wake <= at(500_001)
+    assert at(100_000) < harness.runner.due_at <= at(500_001)
     assert len(harness.time(500_001)) == 1
     assert len(harness.time(2_000_002)) == 3
 
 
-def test_losing_the_peer_fails_running_and_queued_repairs() -> None:
-    harness = Harness(window=1)
-    for _ in range(3):
-        harness.repair()
-    harness.time(0)
-    harness.repairer.on_down(9, harness.now, Outbox())
-    assert harness.done == []
-    harness.repairer.on_down(PEER, harness.now, Outbox())
-    assert harness.done == [False, False, False]
-    assert harness.repairer.in_flight == 0
-
-
 def test_idle_repairer_schedules_no_wakeup() -> None:
-    assert Harness().repairer.next_wake(NOW) is None
+    harness = Harness()
+    harness.repair()
+    harness.read(ME, NOTHING)
+    assert harness.runner.due_at == NEVER

@@ -119,7 +119,7 @@ def test_interrupted_streaming_of_a_collection_resumes_as_streaming() -> None:
     cluster, one, two = pair()
     fill(ENTRIES[: 5 * SLICE], one, two)
     lose(one, partition_of_key(ROOM, BITS))
-    cluster.drops = lambda *_: one.background.schedule.exchanges.copies.records >= 2 * SLICE
+    cluster.drops = lambda *_: one.background.schedule.copies.records >= 2 * SLICE
     run(cluster, 4)
     assert len(one.stored()) == 2 * SLICE
     cluster.drops = nothing

@@ -6,10 +6,8 @@ from kvnode.core.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import Partition, encode_key, partition_of_key
-from kvnode.core.messages import Outbox
-from tests.support.core.exchanges import BITS, three_owners
+from tests.support.core.exchanges import BITS, answer_requests, three_owners
 from tests.support.core.host import Host
-from tests.support.core.services import tick
 
 PARTITION = Partition(partition_of_key(encode_key("default", b"room"), BITS))
 FIRST_PAGE = KeysRequest(1, PARTITION, bytes(8), b"", 128)
@@ -61,11 +59,7 @@ def test_pages_are_counted_separately_for_each_peer() -> None:
 def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> None:
     host = Host(1, three_owners(nodes=2))
     host.replica.peer_levels.record(2, FeatureLevel.V0_2)
-    answers, out = host.background.responder, Outbox()
-    for request in listing(16) * 2:
-        answers.on_request(2, request, tick(out=out))
-    assert len(out.scans) == 30
-    assert [(type(response), response.is_known) for response in out.peers[2]] == [
-        (KeysResponse, False)
-    ] * 2
-    assert len(answers.alarms) == 1
+    out = answer_requests(host, 2, *listing(16) * 2)
+    assert {type(response) for response in out.peers[2]} == {KeysResponse}
+    assert sorted(response.is_known for response in out.peers[2]) == [False] * 2 + [True] * 30
+    assert len(host.background.responder.alarms) == 1

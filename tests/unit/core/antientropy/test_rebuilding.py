@@ -6,15 +6,18 @@ test_background.py covers the rebuilding of hash trees alone.
 from __future__ import annotations
 
 from kvnode.core.antientropy.tree_rebuild import SLICE, TreeRebuilder
-from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import Outbox, Scan, Scanned
+from kvnode.core.batch import Family
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.steps import NEVER
+from kvnode.core.keys import Partition, encode_key
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
-from tests.support.core.services import registry, tick
-from tests.support.fakes.spaces import answer_scan
-from tests.unit.core.builders import NOW, WALL_MS, record, topology, version
+from kvnode.core.writes.put import Put
+from tests.support.core.cluster import Cluster
+from tests.support.core.services import TaskRig
+from tests.unit.core.builders import KEY, NOW, WALL_MS, record, topology, version
 
 ROOM = encode_key("default", b"room")
 HELD = {
@@ -23,70 +26,62 @@ HELD = {
 }
 
 
-class RebuilderRig:
-    """A replica with a TreeRebuilder and an in-memory store."""
+class RebuilderRig(TaskRig):
+    """A replica with a TreeRebuilder, which has been asked for the digests of a collection."""
 
     def __init__(self) -> None:
-        self.replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
-        self.replica.begin({}, frozenset(), WALL_MS)
-        self.each = TreeRebuilder(registry(), self.replica)
-
-    def due(self, now: int, *, is_busy: bool = False) -> list[Scan]:
-        out = Outbox()
-        self.each.on_time(tick(now, out, is_busy=is_busy))
-        return out.scans
-
-    def read(self, scan: Scan, now: int, *, is_busy: bool = False) -> None:
-        self.each.on_scanned(Scanned(scan.id, answer_scan(scan, HELD)), tick(now, is_busy=is_busy))
+        super().__init__()
+        self.spaces.families[Family.RECORDS].update(HELD)
+        replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
+        replica.begin({}, frozenset(), WALL_MS)
+        TreeRebuilder(self.runner, replica).restart()
+        self.run()
+        assert self.runner.due_at == NEVER
+        self.trees = replica.trees
+        assert self.trees.sums.digests(ROOM) is None
 
 
 def test_chunk_digests_are_built_slice_by_slice_until_no_work_remains() -> None:
     rig = RebuilderRig()
-    sums = rig.replica.trees.sums
-    assert rig.each.next_wake() is None
-    assert sums.digests(ROOM) is None
-    for _ in range(2):
-        at = rig.each.next_wake()
-        assert at is not None
-        [scan] = rig.due(max(at, NOW))
-        assert rig.due(NOW + 10**9) == []  # The previous scan is still in flight.
-        rig.read(scan, NOW)
-    assert sums.digests(ROOM) is not None
-    assert rig.each.next_wake() is None
+    rig.run()
+    rig.advance(999)
+    assert rig.trees.sums.digests(ROOM) is None
+    rig.advance(1)
+    assert rig.trees.sums.digests(ROOM) is not None
+    rig.advance(1_000)
+    assert rig.runner.due_at == NEVER
 
 
 def test_hash_trees_are_rebuilt_before_chunk_digests() -> None:
     rig = RebuilderRig()
-    trees = rig.replica.trees
-    trees.sums.digests(ROOM)
-    [scan] = rig.due(NOW)
-    rig.read(scan, NOW)
-    other = next(p for p in range(8) if p != trees.partition_of(StorageKey(ROOM)))
-    trees.mark_unknown(other)  # type: ignore[arg-type]
-    now, starts = NOW, []
-    while (at := rig.each.next_wake()) is not None:
-        now = max(now, at)
-        [scan] = rig.due(now)
-        starts.append(scan.start)
-        rig.read(scan, now)
-    assert [start.startswith(ROOM) for start in starts] == [False, True]
+    rig.run()
+    trees = rig.trees
+    trees.mark_unknown(next(Partition(p) for p in range(8) if p != trees.partition_of(ROOM)))
+    rig.advance(1_000)
+    assert not trees.is_incomplete
+    assert trees.sums.digests(ROOM) is None
+    rig.advance(1_000)
     assert trees.sums.digests(ROOM) is not None
 
 
 def test_under_client_load_rebuild_pauses_in_proportion_to_its_work() -> None:
     rig = RebuilderRig()
-    rig.replica.trees.sums.digests(ROOM)
-    [scan] = rig.due(NOW, is_busy=True)
-    rig.read(scan, NOW + 4_000, is_busy=True)
-    assert rig.each.next_wake() == NOW + 16_000
+    rig.flags["is_busy"] = True
+    events = rig.turn().resumes
+    rig.now += 4_000
+    rig.turn(*events)
+    assert rig.runner.due_at == NOW + 16_000
 
 
-def test_digests_of_an_unreadable_collection_are_retried_later_on_request() -> None:
-    rig = RebuilderRig()
-    sums = rig.replica.trees.sums
-    sums.digests(ROOM)
-    [scan] = rig.due(NOW)
-    rig.each.on_scanned(Scanned(scan.id, None), tick(NOW))
-    assert rig.each.next_wake() is None
-    assert sums.digests(ROOM) is None
-    assert rig.each.next_wake() == NOW + 60_000_000
+def test_write_in_the_same_turn_as_the_slice_is_counted_once() -> None:
+    cluster = Cluster(jobs=[JobName.TREE_REBUILD])
+    cluster.put(KEY, b"old")
+    first, second, _ = cluster.replicas()
+    trees = cluster[first].replica.trees
+    partition = trees.partition_of(KEY)
+    trees.mark_unknown(partition)
+    cluster[first].node.runner.wake()
+    cluster.send(cluster.write_request(Put(b"new")), to=first)
+    assert trees.is_known(partition)
+    cluster.deliver()
+    assert trees.root(partition, 1) == cluster[second].replica.trees.root(partition, 1)

@@ -7,7 +7,6 @@ from kvnode.core.keys import Partition
 from kvnode.core.settings import Limits
 from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.exchanges import keys_of, plant, run, three_owners, unlinked
-from tests.support.core.services import tick
 from tests.unit.core.builders import NOW, WALL_MS, record, version
 
 P, Q = Partition(0), Partition(1)
@@ -202,7 +201,7 @@ def test_repair_completes_despite_a_replica_change() -> None:
     run(cluster, 7_200)  # several rounds, so the count of completed exchanges is above 1
     repair = repair_of(cluster)
     start(repair, cluster)
-    cluster[1].background.schedule.on_topology({P, Q}, tick(cluster.now))
+    cluster[1].background.schedule.on_topology({P, Q})
     run(cluster, 3)
     poll(repair, cluster)
     assert state_of(repair) is RepairState.DONE

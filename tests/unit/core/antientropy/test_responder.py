@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.core.antientropy.responder import PeerClocks
 from kvnode.core.background_messages import (
+    BackgroundRequests,
     ExchangeRequest,
     ExchangeResponse,
     HashesRequest,
@@ -18,14 +19,21 @@ from kvnode.core.background_messages import (
     RootsResponse,
     TakeOver,
 )
-from kvnode.core.batch import Family
 from kvnode.core.keys import Partition
-from kvnode.core.messages import Outbox, Scan, Scanned
+from kvnode.core.messages import Outbox
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS, LEAVES, fingerprint
 from kvnode.core.ring.topology import Keyspace
-from tests.support.core.exchanges import keys_of, lose, peer_clocks, plant, three_owners, unlinked
+from tests.support.core.exchanges import (
+    answer_requests,
+    fill,
+    keys_of,
+    lose,
+    peer_clocks,
+    plant,
+    three_owners,
+    unlinked,
+)
 from tests.support.core.host import Host
-from tests.support.core.services import TAG, tick
 from tests.unit.core.builders import dot, record, version
 
 P = Partition(0)
@@ -39,8 +47,7 @@ def one() -> Host:
 def asked(
     host: Host, request: ExchangeRequest, asker: int = ASKER
 ) -> tuple[list[ExchangeResponse], Outbox]:
-    out = Outbox()
-    host.background.responder.on_request(asker, request, tick(out=out))
+    out = answer_requests(host, asker, request)
     messages = [*out.peers.get(asker, ()), *out.held_peers.get(asker, ())]
     assert all(isinstance(each, RootsResponse | HashesResponse | KeysResponse) for each in messages)
     return messages, out
@@ -168,25 +175,19 @@ def test_request_for_invalid_groups_is_refused(groups: tuple[int, ...]) -> None:
     assert reported == HashesResponse(9, is_known=False, hashes=())
 
 
-def listed(host: Host, request: KeysRequest) -> tuple[Scan, KeysResponse]:
-    _, out = asked(host, request)
-    (scan,) = out.scans
-    assert host.background.registry.owner_of(scan.id) is host.background.responder
-    assert scan.family is Family.RECORDS
-    out = Outbox()
-    host.background.responder.on_scanned(host.answer(scan), tick(out=out))
-    (reported,) = out.peers[ASKER]
+def listed(host: Host, request: KeysRequest, asker: int = ASKER) -> KeysResponse:
+    (reported,) = answer_requests(host, asker, request).peers[asker]
     assert isinstance(reported, KeysResponse)
-    return scan, reported
+    return reported
 
 
 def test_key_listing_returns_keys_and_fingerprints_page_by_page() -> None:
     host = filled()
     keys = sorted(host.stored())
-    _, reported = listed(host, KeysRequest(9, P, b"", b"", 4))
+    reported = listed(host, KeysRequest(9, P, b"", b"", 4))
     assert (reported.keys, reported.is_last, reported.covered) == (tuple(keys[:4]), False, keys[3])
     assert reported.hashes == tuple(fingerprint(key, host.stored()[key]) for key in keys[:4])
-    _, reported = listed(host, KeysRequest(9, P, keys[3] + b"\x00", b"", 400))
+    reported = listed(host, KeysRequest(9, P, keys[3] + b"\x00", b"", 400))
     assert (reported.keys, reported.is_last) == (tuple(keys[4:]), True)
     assert host.background.responder.in_flight == 0
 
@@ -195,44 +196,43 @@ def test_streamed_records_are_sent_as_stored_and_only_once_durable() -> None:
     host = filled()
     keys = sorted(host.stored())
     _, out = asked(host, KeysRequest(9, P, b"", b"", 4, wants_records=True))
-    later = Outbox()
-    host.background.responder.on_scanned(host.answer(out.scans[0]), tick(out=later))
-    (reported,) = later.held_peers[ASKER]
+    (reported,) = out.held_peers[ASKER]
     records = tuple(host.stored()[key] for key in keys[:4])
     assert reported == KeysResponse(9, True, tuple(keys[:4]), (), False, keys[3], records)
 
 
-def test_key_listing_stays_within_the_partition() -> None:
-    host = filled()
-    first, end = host.replica.trees.leaf_bounds(P, 0, LEAVES - 1)
-    scan, _ = listed(host, KeysRequest(9, P, b"", b"\xff" * 9, 4))
-    assert (scan.start, scan.end) == (first, end)
+@pytest.mark.parametrize("partition", [0, 1])
+def test_key_listing_stays_within_the_partition(partition: int) -> None:
+    host = one()
+    fill([*keys_of(0, 3), *keys_of(1, 3)], host)
+    reported = listed(host, KeysRequest(9, Partition(partition), b"", b"\xff" * 9, 100))
+    assert (reported.keys, reported.is_last) == (tuple(keys_of(partition, 3)), True)
 
 
-@pytest.mark.parametrize("limit", [0, -5, 1 << 30])
-def test_page_size_is_bounded_for_any_requested_limit(limit: int) -> None:
-    scan, _ = listed(filled(), KeysRequest(9, P, b"", b"", limit))
-    assert 1 <= scan.limit <= 512
-
-
-def test_unreadable_range_is_reported_as_unknown() -> None:
-    host = filled()
-    _, out = asked(host, KeysRequest(9, P, b"", b"", 4))
-    later = Outbox()
-    host.background.responder.on_scanned(Scanned(out.scans[0].id, None), tick(out=later))
-    (reported,) = later.peers[ASKER]
-    assert isinstance(reported, KeysResponse)
-    assert not reported.is_known
+@pytest.mark.parametrize(("limit", "size"), [(0, 1), (-5, 1), (1 << 30, 512)])
+def test_page_size_is_bounded_for_any_requested_limit(limit: int, size: int) -> None:
+    host = one()
+    fill(keys_of(0, size + 1), host)
+    reported = listed(host, KeysRequest(9, P, b"", b"", limit))
+    assert (len(reported.keys), reported.is_last) == (size, False)
 
 
 def test_concurrent_scans_for_peers_are_bounded() -> None:
+    requests = [KeysRequest(number, P, b"", b"", 4) for number in range(100)]
+    responses = answer_requests(filled(), ASKER, *requests).peers[ASKER]
+    assert sorted(each.id for each in responses) == [*range(100)]
+    assert [each.id for each in responses if each.is_known] == [*range(64)]
+
+
+def test_listing_that_waits_for_a_turn_is_refused_if_the_trees_become_unknown() -> None:
     host = filled()
-    scans = 0
-    for number in range(100):
-        responses, out = asked(host, KeysRequest(number, P, b"", b"", 4))
-        scans += len(out.scans)
-        assert len(responses) + len(out.scans) == 1
-    assert scans == host.background.responder.in_flight == 64
+    requests = [KeysRequest(number, P, b"", b"", 10) for number in range(64)]
+    out = host.turn(BackgroundRequests(ASKER, requests)).out
+    waiting = host.background.responder.in_flight
+    assert 0 < waiting == 64 - len(out.peers[ASKER])
+    host.replica.trees.mark_unknown(P)
+    later = host.turn(*out.resumes).out
+    assert [each.is_known for each in later.peers[ASKER]] == [False] * waiting
 
 
 def test_node_clock_is_merged_after_a_complete_exchange() -> None:
@@ -284,17 +284,8 @@ def test_key_listing_omits_keys_that_the_requester_does_not_replicate() -> None:
     host = cluster[first]
     for key in (keys_of(0, 1)[0], keys_of(0, 1, "two")[0]):
         plant(host, key, record(version("a1", key=key)))
-    _, out = asked(host, KeysRequest(9, P, b"", b"", 10), asker=third)
-    host.background.responder.on_scanned(host.answer(out.scans[0]), tick(out=out))
-    (reported,) = out.peers[third]
-    assert isinstance(reported, KeysResponse)
+    reported = listed(host, KeysRequest(9, P, b"", b"", 10), third)
     assert reported.keys == (keys_of(0, 1)[0],)
-
-
-def test_unrequested_scan_result_is_ignored() -> None:
-    host, out = filled(), Outbox()
-    host.background.responder.on_scanned(Scanned(TAG | 99, []), tick(out=out))
-    assert out.peers == {}
 
 
 def test_node_clock_of_a_non_replica_is_not_merged() -> None:

@@ -15,9 +15,11 @@ from kvnode.core.background_messages import (
     RootResult,
     RootsRequest,
     RootsResponse,
+    TakeOver,
 )
+from kvnode.core.jobs.steps import NEVER
 from kvnode.core.keys import Partition
-from kvnode.core.messages import Instant, Outbox
+from kvnode.core.request_ids import label_of
 from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
@@ -33,9 +35,9 @@ from tests.support.core.exchanges import (
     unlinked,
 )
 from tests.support.core.host import Host
-from tests.support.core.services import registry, tick
+from tests.support.core.services import TaskRig
 from tests.support.core.transfer import FILLING, A, B, C, D, before_transfer
-from tests.unit.core.builders import dot, record, version
+from tests.unit.core.builders import NOW, dot, record, version
 
 P, OTHER = Partition(0), Partition(1)
 
@@ -69,7 +71,14 @@ def test_no_exchange_is_scheduled_with_a_disconnected_peer() -> None:
     cluster.disconnect(1, 2)
     run(cluster, 60)
     assert traffic(cluster) == {}
-    assert cluster[1].background.schedule.next_wake() is None
+
+
+def test_schedule_sets_no_timer_once_its_only_peer_is_down() -> None:
+    asking = Asking()
+    asking.requests()
+    asking.schedule.on_down(2)
+    assert asking.requests() == []
+    assert asking.runner.due_at == NEVER
 
 
 def test_kick_starts_a_round_immediately() -> None:
@@ -92,13 +101,15 @@ def test_queued_exchanges_resume_as_soon_as_others_finish_repairing() -> None:
     assert [len(host.stored()) for host in cluster.hosts.values()] == [60] * 6
 
 
-def test_round_request_ids_have_their_own_prefix() -> None:
+def test_root_hashes_are_sent_once_durable_and_with_the_label_of_anti_entropy() -> None:
     cluster = linked(2)
-    out = Outbox()
     cluster[1].background.schedule.kick(cluster.now)
-    cluster[1].background.schedule.on_time(tick(cluster.now, out))
-    (message,) = out.held_peers[2]
-    assert cluster[1].background.registry.owner_of(message.id) is cluster[1].background.schedule
+    cluster.hold_sync(1)
+    run(cluster, 0)
+    assert cluster.messages(RootsRequest) == []
+    cluster.sync(1)
+    (request,) = cluster.messages(RootsRequest)
+    assert label_of(request.id) == 0b1010
 
 
 # ---- unproven replicas ---------------------------------------------------------------------------
@@ -167,12 +178,21 @@ def test_replica_change_restarts_the_exchanges_of_that_partition() -> None:
     plant(cluster[1], keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
     run(cluster, 2.5)
     assert cluster[1].background.schedule.exchanges.in_flight > 0
-    cluster[1].background.schedule.on_topology({OTHER}, tick(cluster.now))
+    cluster[1].background.schedule.on_topology({OTHER})
     assert cluster[1].background.schedule.exchanges.in_flight > 0, "of another partition"
-    cluster[1].background.schedule.on_topology({P}, tick(cluster.now))
+    cluster[1].background.schedule.on_topology({P})
     assert cluster[1].background.schedule.exchanges.in_flight == 0
     run(cluster, 12)
     assert cluster[1].stored() == cluster[2].stored() == cluster[3].stored()
+
+
+def test_losing_a_peer_aborts_only_the_exchanges_with_that_peer() -> None:
+    cluster, key = linked(), keys_of(0, 1)[0]
+    plant(cluster[1], key, record(version("b1", key=key)))
+    run(cluster, 2.5)
+    cluster.disconnect(1, 2)
+    exchanges = cluster[1].background.schedule.exchanges
+    assert [exchanges.is_in_flight(peer, P) for peer in (2, 3)] == [False, True]
 
 
 def test_peer_node_clock_is_recorded_before_the_exchange_completes() -> None:
@@ -195,15 +215,16 @@ def test_peer_node_clock_is_recorded_before_the_exchange_completes() -> None:
 # ---- responses -----------------------------------------------------------------------------------
 
 
-class Asking:
+class Asking(TaskRig):
     """Node 1, comparing 64 partitions with node 2. The test supplies the responses."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.topology = three_owners(nodes=2, bits=6)
         self.host = Host(1, self.topology, Limits())
         holdings = self.host.background.holdings._replace(topology=lambda: self.topology)
         self.schedule = ExchangeSchedule(
-            registry(),
+            self.runner,
             holdings,
             Limits(),
             on_peer_floors=lambda *_: None,
@@ -212,30 +233,26 @@ class Asking:
             store=lambda *_: True,
             give_up=lambda _: None,
         )
-        self.now = Instant(0)
         self.hints = 0
         self.changed: dict[int, frozenset[Partition]] = {}
         """The partitions whose owners have changed after each epoch."""
-        self.schedule.on_up(2, tick(self.now))
+        self.schedule.restart()
+        self.run()
+        self.schedule.on_up(2)
         self.schedule.kick(self.now)
 
     def asks_at_next_wake(self) -> list[RootsRequest]:
-        wake = self.schedule.next_wake()
-        assert wake is not None
-        self.now = wake
+        self.now = self.runner.due_at
         return self.requests()
 
     def requests(self) -> list[RootsRequest]:
-        out = Outbox()
-        self.schedule.on_time(tick(self.now, out))
-        return [each for each in out.held_peers.get(2, []) if isinstance(each, RootsRequest)]
+        """Run the tasks, and return the requests for root hashes since the last call."""
+        self.run()
+        sent, self.sent = self.sent, []
+        return [each for _, each in sent if isinstance(each, RootsRequest)]
 
-    def tell(self, request: RootsRequest, *answers: RootResult, epoch: int = 1) -> Outbox:
-        out = Outbox()
-        self.schedule.on_response(
-            2, RootsResponse(request.id, answers, epoch=epoch), tick(self.now, out)
-        )
-        return out
+    def tell(self, request: RootsRequest, *answers: RootResult, epoch: int = 1) -> None:
+        self.respond(2, RootsResponse(request.id, answers, epoch=epoch))
 
 
 def answer(
@@ -267,6 +284,15 @@ def test_round_with_several_batches_of_partitions_continues_without_a_pause() ->
     assert asking.requests() == []
     partitions = [line.partition for request in (first, second) for line in request.lines]
     assert partitions == list(range(64))
+
+
+def test_round_continues_after_a_timeout_and_ignores_the_late_response() -> None:
+    asking = Asking()
+    (first,) = asking.requests()
+    (second,) = asking.asks_at_next_wake()
+    assert (asking.now, second.lines[0].partition) == (NOW + 5_000_000, 32)
+    asking.tell(first, answer())
+    assert asking.schedule.progress.line(2, P).completed == 0
 
 
 def test_results_for_unrequested_partitions_are_ignored() -> None:
@@ -304,11 +330,11 @@ def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven
 def test_malformed_node_clock_does_not_complete_the_exchange_or_change_state() -> None:
     asking = Asking()
     (request,) = asking.requests()
-    out = asking.tell(request, answer(RootComparison.FLOORS, report=b"nonsense"))
+    asking.tell(request, answer(RootComparison.FLOORS, report=b"nonsense"))
     line = asking.schedule.progress.line(2, P)
     assert (line.completed, line.refused) == (0, 1)
     assert asking.host.replica.node_clock.report(P) == b""
-    assert out.held_peers == {}
+    assert not any(isinstance(each, TakeOver) for _, each in asking.sent)
 
 
 # ---- hints first --------------------------------------------------------------------------------
@@ -318,8 +344,8 @@ def returned(*, hints: int) -> Asking:
     """Return node 1, which has hints for node 2, just after node 2 has reconnected."""
     asking = Asking()
     asking.hints = hints
-    asking.schedule.on_down(2, tick(asking.now))
-    asking.schedule.on_up(2, tick(asking.now))
+    asking.schedule.on_down(2)
+    asking.schedule.on_up(2)
     assert asking.requests() == []
     return asking
 
@@ -331,7 +357,7 @@ def test_exchange_with_a_peer_waits_while_its_hints_are_being_delivered() -> Non
         assert asking.asks_at_next_wake() == []
     asking.hints = 0
     assert len(asking.asks_at_next_wake()) == 1
-    assert asking.now == 4 * 2_000_000
+    assert asking.now == NOW + 4 * 2_000_000
 
 
 def test_stalled_hint_delivery_delays_the_exchange_only_once() -> None:
@@ -408,7 +434,7 @@ def test_unproven_replica_with_far_more_data_than_its_peer_does_not_stream() -> 
     cluster[1].replica.proofs.mark_unproven([P])
     run(cluster, 10)
     assert cluster[1].replica.proofs.is_proven(P)
-    assert cluster[1].background.schedule.exchanges.copies.records == 0
+    assert cluster[1].background.schedule.copies.records == 0
 
 
 def test_streaming_locally_superseded_records_is_followed_by_a_comparison() -> None:

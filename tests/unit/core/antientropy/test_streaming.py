@@ -17,25 +17,31 @@ def slice_of(size: int) -> KeysResponse:
 
 
 def test_next_slice_is_delayed_by_the_rate_limit() -> None:
-    stored = list[StorageKey]()
-    copies = StreamReceiver(per_s=1_000, store=lambda key, _: not stored.append(key))
-    assert copies.take(slice_of(250), Instant(0)) == 1_000_000
-    assert copies.take(slice_of(250), Instant(0)) == 2_000_000  # from another partition
-    assert copies.take(slice_of(25), Instant(9_000_000)) == 9_100_000
-    assert stored == [*KEYS] * 3
+    copies = StreamReceiver(per_s=1_000, store=lambda *_: True)
+    assert copies.on_stored(slice_of(250), Instant(0)) == 1_000_000
+    assert copies.on_stored(slice_of(250), Instant(0)) == 2_000_000  # from another partition
+    assert copies.on_stored(slice_of(25), Instant(9_000_000)) == 9_100_000
     assert copies.records == 12
 
 
 def test_streaming_stops_if_a_record_cannot_be_stored() -> None:
-    copies = StreamReceiver(per_s=1_000, store=lambda key, _: key != KEYS[2])
-    assert copies.take(slice_of(1), Instant(0)) is None
+    offered = []
+
+    def store(key, _):
+        offered.append(key)
+        return key != KEYS[2]
+
+    copies, records = StreamReceiver(per_s=1_000, store=store), slice_of(1).records
+    assert copies.store(KEYS[:2], records[:2])
+    assert not copies.store(KEYS[2:], records[2:])
+    assert offered == [*KEYS[:3]]
 
 
 def test_under_client_load_slices_stay_small_for_any_record_size() -> None:
     copies = StreamReceiver(per_s=1 << 30, store=lambda *_: True)
     assert copies.limit(is_busy=False) == SLICE
     for size, limit in ((50_000, 5), (1 << 20, 1), (100, SLICE_BUSY)):
-        copies.take(slice_of(size), Instant(0))
+        copies.on_stored(slice_of(size), Instant(0))
         assert copies.limit(is_busy=True) == limit
         assert limit == 1 or limit * size <= SLICE_BUSY_BYTES
     assert copies.limit(is_busy=False) == SLICE
@@ -43,7 +49,7 @@ def test_under_client_load_slices_stay_small_for_any_record_size() -> None:
 
 def test_slice_from_a_busy_sender_throttles_streaming_for_one_second() -> None:
     copies = StreamReceiver(per_s=1 << 30, store=lambda *_: True)
-    copies.take(slice_of(1), Instant(5))
+    copies.on_stored(slice_of(1), Instant(5))
     assert copies.yields_until == 0
-    copies.take(slice_of(1)._replace(is_busy=True), Instant(5))
+    copies.on_stored(slice_of(1)._replace(is_busy=True), Instant(5))
     assert copies.yields_until == 1_000_005

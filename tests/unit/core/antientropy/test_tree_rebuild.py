@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import WriteBatch
-from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.keys import StorageKey
+from kvnode.core.local_store import Page
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from tests.support.core.tree_records import ALIKE, BITS, key_of, partition, state
 
@@ -13,8 +14,7 @@ NAMES = [str(n) for n in range(200) if partition(key_of(str(n))) == PLACE]
 KEYS = sorted(key_of(name) for name in NAMES)
 
 
-def grown(regrowth: TreeRebuild, trees: HashTrees) -> list[int]:
-    regrowth.finish(WriteBatch())
+def grown(trees: HashTrees) -> list[int]:
     trees.check()
     assert trees.observer is None
     return trees.leaves(PLACE, 1, 0, LEAVES)
@@ -33,87 +33,75 @@ def begin() -> tuple[HashTrees, TreeRebuild]:
     return trees, TreeRebuild(trees, PLACE)
 
 
-def slice_of(
-    records: dict[StorageKey, bytes], requested: tuple[bytes, bytes | None], limit: int
-) -> list[tuple[bytes, bytes]]:
-    start, end = requested
-    found: list[tuple[bytes, bytes]] = [
-        (key, data)
-        for key, data in sorted(records.items())
-        if start <= key and (end is None or key < end)
-    ]
-    return found[:limit]
+def add_slice(rebuild: TreeRebuild, records: dict[StorageKey, bytes], limit: int = 1_000) -> None:
+    pairs = [pair for pair in sorted(records.items()) if pair[0] >= rebuild.cursor][:limit]
+    rebuild.add_page(Page(pairs, is_last=len(pairs) < limit), WriteBatch())
 
 
 def test_rebuild_of_an_idle_partition_matches_its_records() -> None:
     records = {key: state(key, "a1") for key in KEYS}
-    trees, regrowth = begin()
-    while True:
-        pairs = slice_of(records, regrowth.next_range(), 3)
-        regrowth.on_slice(pairs, WriteBatch(), is_last=len(pairs) < 3)
-        if len(pairs) < 3:
-            break
-    assert grown(regrowth, trees) == fresh(records)
+    trees, rebuild = begin()
+    for _ in range(len(KEYS) // 3 + 1):
+        assert not trees.is_known(PLACE)
+        add_slice(rebuild, records, 3)
+    assert grown(trees) == fresh(records)
 
 
 def test_tree_of_an_empty_partition_is_known_after_one_empty_slice() -> None:
-    trees, regrowth = begin()
-    regrowth.next_range()
-    regrowth.on_slice([], WriteBatch(), is_last=True)
-    assert grown(regrowth, trees) == [0] * LEAVES
+    trees, rebuild = begin()
+    add_slice(rebuild, {})
+    assert grown(trees) == [0] * LEAVES
     assert trees.is_known(PLACE)
 
 
-def test_writes_before_within_and_after_the_current_slice_are_counted_once() -> None:
+def test_writes_on_both_sides_of_the_cursor_are_counted_once() -> None:
     records = {key: state(key, "a1") for key in KEYS}
-    trees, regrowth = begin()
-
-    def change(at: int, name: str) -> None:
-        key = KEYS[at]
-        trees.note(key, records[key], state(key, name))
-        records[key] = state(key, name)
-
-    pairs = slice_of(records, regrowth.next_range(), 3)
-    change(1, "b1")  # The slice was read earlier, so it has the old version.
-    regrowth.on_slice(pairs, WriteBatch(), is_last=False)
-    change(0, "b2")  # already scanned
-    requested = regrowth.next_range()
-    change(4, "b3")  # The slice is read later, so it has this version.
-    change(1, "b4")
-    regrowth.on_slice(slice_of(records, requested, 3), WriteBatch(), is_last=False)
-    change(len(KEYS) - 1, "b5")  # not yet scanned or requested
-    regrowth.on_slice(
-        slice_of(records, regrowth.next_range(), len(KEYS)), WriteBatch(), is_last=True
-    )
-    assert grown(regrowth, trees) == fresh(records)
+    trees, rebuild = begin()
+    add_slice(rebuild, records, 3)
+    for key in (KEYS[0], KEYS[2], KEYS[3], KEYS[-1]):
+        trees.note(key, records[key], state(key, "b1"))
+        records[key] = state(key, "b1")
+    add_slice(rebuild, records)
+    assert grown(trees) == fresh(records)
 
 
-def test_records_removed_and_added_while_a_slice_is_in_flight_are_counted() -> None:
+def test_records_removed_and_added_on_both_sides_of_the_cursor_are_counted() -> None:
+    added = (KEYS[1], KEYS[-2])
+    records = {key: state(key, "a1") for key in KEYS if key not in added}
+    trees, rebuild = begin()
+    add_slice(rebuild, records, 3)
+    for key in (KEYS[0], KEYS[-1]):
+        trees.note(key, records.pop(key), None)
+    for key in added:
+        records[key] = state(key, "c1")
+        trees.note(key, None, records[key])
+    add_slice(rebuild, records)
+    assert grown(trees) == fresh(records)
+
+
+def test_rebuild_begins_again_if_its_trees_are_invalidated() -> None:
     records = {key: state(key, "a1") for key in KEYS}
-    trees, regrowth = begin()
-    pairs = slice_of(records, regrowth.next_range(), len(KEYS) + 1)
-    trees.note(KEYS[0], records.pop(KEYS[0]), None)
-    name = next(str(n) for n in range(200, 900) if partition(key_of(str(n))) == PLACE)
-    records[key_of(name)] = state(key_of(name), "c1")
-    trees.note(key_of(name), None, records[key_of(name)])
-    regrowth.on_slice(pairs, WriteBatch(), is_last=True)
-    assert grown(regrowth, trees) == fresh(records)
+    trees, rebuild = begin()
+    add_slice(rebuild, records, 3)
+    del records[KEYS[0]]  # A damaged record is removed without a known hash.
+    trees.mark_unknown(PLACE)
+    add_slice(rebuild, records)
+    assert grown(trees) == fresh(records)
 
 
 def test_writes_to_other_unknown_partitions_do_not_affect_the_rebuild() -> None:
-    trees, regrowth = begin()
-    other = next(key_of(str(n)) for n in range(99) if partition(key_of(str(n))) != PLACE)
-    trees.mark_unknown(partition(other))
-    regrowth.next_range()
-    trees.note(other, None, state(other, "a1"))
-    regrowth.on_slice([], WriteBatch(), is_last=True)
-    assert grown(regrowth, trees) == [0] * LEAVES
-    assert trees.unknown == (Partition(partition(other)),)
+    trees, rebuild = begin()
+    others = [key for n in range(99) if partition(key := key_of(str(n))) != PLACE]
+    assert min(others) < KEYS[0] < max(others)
+    for other in others:
+        trees.mark_unknown(partition(other))
+        trees.note(other, None, state(other, "a1"))
+    add_slice(rebuild, {})
+    assert grown(trees) == [0] * LEAVES
+    assert {*trees.unknown} == {*map(partition, others)}
 
 
 def test_damaged_record_yields_a_tree_that_differs_from_valid_ones() -> None:
-    trees, regrowth = begin()
-    regrowth.next_range()
-    regrowth.on_slice([(KEYS[0], b"\x01")], WriteBatch(), is_last=True)
-    damaged = grown(regrowth, trees)
-    assert damaged not in (fresh({KEYS[0]: state(KEYS[0], "a1")}), fresh({}))
+    trees, rebuild = begin()
+    add_slice(rebuild, {KEYS[0]: b"\x01"})
+    assert grown(trees) not in (fresh({KEYS[0]: state(KEYS[0], "a1")}), fresh({}))

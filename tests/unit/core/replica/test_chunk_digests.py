@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.core.constants import SUMMED_MAX
 from kvnode.core.keys import StorageKey, encode_key
+from kvnode.core.local_store import Page
 from kvnode.core.replica import chunk_digests
 from kvnode.core.replica.chunk_digests import ChunkDigests, begins_run, differing
 
@@ -21,12 +22,19 @@ def _short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_digests, "RUN", 8)
 
 
+@pytest.fixture(autouse=True)
+def _records_are_their_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunk_digests, "fingerprint_of_any", lambda _, data: int(data))
+
+
+def page_of(records: dict[StorageKey, int], *, is_last: bool = True) -> Page:
+    return Page([(key, b"%d" % each) for key, each in records.items()], is_last)
+
+
 def grown(records: dict[StorageKey, int], start: StorageKey = ROOM) -> ChunkDigests:
     sums = ChunkDigests()
     assert sums.digests(start) is None
-    summed = sums.next()
-    summed.next_range()
-    summed.on_slice(records, covered=None)
+    sums.next().add_page(page_of(records))
     sums.finish()
     return sums
 
@@ -66,6 +74,18 @@ def test_appended_entries_extend_the_digests_incrementally() -> None:
     assert sums.digests(ROOM) == grown(RECORDS | more).digests(ROOM)
 
 
+def test_writes_between_two_slices_are_counted_once() -> None:
+    sums, records = ChunkDigests(), dict(RECORDS)
+    sums.digests(ROOM)
+    sums.next().add_page(page_of(dict([*records.items()][:50]), is_last=False))
+    for key in (entry(49), entry(50)):
+        sums.on_change(key, records[key], 7_000)
+        records[key] = 7_000
+    sums.next().add_page(page_of(dict([*records.items()][50:])))
+    sums.finish()
+    assert sums.digests(ROOM) == grown(records).digests(ROOM)
+
+
 def test_digests_are_rebuilt_after_many_insertions_between_existing_keys() -> None:
     sums = grown({})
     sums.on_change(entry(99_999), 0, 1)
@@ -94,7 +114,7 @@ def test_number_of_collections_with_digests_is_bounded() -> None:
     sums = ChunkDigests()
     for room in rooms:
         sums.digests(room)
-        sums.next().on_slice({}, covered=None)
+        sums.next().add_page(page_of({}))
         sums.finish()
         sums.digests(rooms[0])
     assert sums.digests(rooms[0]) is not None

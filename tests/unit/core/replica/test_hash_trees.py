@@ -11,6 +11,7 @@ from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import TREE_RING, TREE_STEP
 from kvnode.core.keys import Partition
+from kvnode.core.local_store import Page
 from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,
     GROUPS,
@@ -367,12 +368,11 @@ def test_tree_rebuild_restarts_when_a_keyspace_is_created() -> None:
     where = trees.partition_of(key)
     trees.mark_unknown(where)
     growth = TreeRebuild(trees, where)
-    first = growth.next_range()
-    growth.on_slice([(key, state(key, "a1"))], WriteBatch(), is_last=False)
+    first, pairs = growth.cursor, [(key, state(key, "a1"))]
+    growth.add_page(Page(pairs, is_last=False), WriteBatch())
     trees.follow(made)
-    assert growth.next_range() == first
-    assert growth.on_slice([(key, state(key, "a1"))], WriteBatch(), is_last=True)
-    growth.finish(WriteBatch())
+    assert growth.cursor == first
+    growth.add_page(Page(pairs, is_last=True), WriteBatch())
     assert trees.root(where, 1)
     assert not trees.root(where, 2)
 

@@ -7,9 +7,10 @@ from typing import Any
 import grpc
 import pytest
 
+from kvnode.core.background_messages import RootsRequest
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, encode_key, partition_of_key
-from kvnode.core.messages import Outbox
+from kvnode.core.messages import PeerUp
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Record
@@ -24,7 +25,7 @@ from kvnode.storage.port import ReadFailure
 from kvproto import kv_pb2
 from kvproto.counter_writers import first_writer_id
 from kvproto.typed_keys import KeyType
-from tests.support.core.services import tick
+from tests.support.core.host import Host
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.grpc_context import Aborted
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, tombstone, topology, version
@@ -118,16 +119,15 @@ def test_convergence_reports_pending_hints_unproven_partitions_and_unknown_trees
 
 
 def test_convergence_starts_anti_entropy_only_with_kick() -> None:
-    desk = Desk()
-    schedule = desk.node.background.schedule
-    schedule.on_up(2, tick(now_us()))
+    host = Host(1, topology())
+    desk = Desk(host.node)
+    host.turn(PeerUp(2), now=now_us())
     desk.convergence()
     assert desk.wakes == 0
     desk.convergence(kick=True)
     assert desk.wakes == 1
-    out = Outbox()
-    schedule.on_time(tick(now_us(), out))
-    assert 2 in out.held_peers  # the exchange starts now, ahead of its schedule
+    out = host.turn(now=now_us()).out
+    assert RootsRequest in map(type, out.held_peers[2])  # The round starts ahead of its schedule.
 
 
 # ---- repair ------------------------------------------------------------------------------------
