@@ -22,7 +22,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from kvnode.core.batch import Family, WriteBatch, is_end
 from kvnode.core.constants import SCAN_BYTES
 from kvnode.core.keys import encode_key, keyspace_of
-from kvnode.core.messages import Scan
 from kvnode.storage import engine as rocks_engine
 from kvnode.storage import port
 from kvnode.storage.engine import RocksEngine, open_engine
@@ -39,7 +38,6 @@ from kvnode.storage.port import (
 )
 from tests.sim.world.disk import Disk
 from tests.support.fakes.faulty_engine import FaultyEngine
-from tests.support.fakes.spaces import answer_scan
 from tests.support.processes.powercut import cut_power
 from tests.support.stores import copy_live, flip_bit, newest, put, put_staged
 
@@ -521,17 +519,6 @@ def test_an_invalid_call_raises_and_leaves_the_engine_unchanged(engine: Engine) 
         assert engine.scan(RECORDS, b"", None, 9) == [(b"a", b"1")], name
         assert (engine.written, engine.fenced) == (1, None), name
     assert put(engine, (b"b", b"1")) == engine.flush() == 2
-
-
-def test_a_scan_over_a_dictionary_matches_the_engine(engine: Engine) -> None:
-    stored = {name: bytes(SCAN_BYTES // 2) for name in (b"c", b"a", b"d", b"b")}
-    put(engine, *stored.items())
-    for start, end, limit in ((b"", None, 9), (b"b", b"d", 1), (b"d", b"a", 9)):
-        for is_reverse in (False, True):
-            found = answer_scan(Scan(1, RECORDS, start, end, limit, is_reverse), stored)
-            assert found == engine.scan(RECORDS, start, end, limit, is_reverse=is_reverse)
-    with pytest.raises(AssertionError):
-        answer_scan(Scan(1, RECORDS, b"", None, 0), stored)
 
 
 def test_a_scan_for_one_keyspace_returns_all_its_records_in_order(engine: Engine) -> None:

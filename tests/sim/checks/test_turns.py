@@ -24,8 +24,7 @@ from kvnode.core.messages import (
     PeerReplies,
     PeerRequests,
     ReplicaRead,
-    Scan,
-    Scanned,
+    Resume,
 )
 from kvnode.core.node import Turn
 from kvnode.core.settings import Limits
@@ -40,16 +39,13 @@ READ = ReplicaRead(1, KEY, Instant(1), b"")
 LIMITS = replace(Limits(), exchange_window=1, settle_window=1, hint_window=1)
 
 
-def turn_of(
-    *, messages: int = 0, entries: int = 0, node_clock: int = 0, slices: int = 0, limit: int = 1
-) -> Turn:
+def turn_of(*, messages: int = 0, entries: int = 0, node_clock: int = 0) -> Turn:
     batch = WriteBatch()
     for number in range(entries):
         batch.put(Family.RECORDS, b"%d" % number, b"")
     for number in range(node_clock):
         batch.delete(Family.FLOORS, b"%d" % number)
-    scan = Scan(1, Family.RECORDS, b"", None, limit)
-    return Turn(1, batch, Outbox(peers={2: [READ] * messages}, scans=[scan] * slices))
+    return Turn(1, batch, Outbox(peers={2: [READ] * messages}))
 
 
 TOPOLOGY = Cluster(1, nodes=3).topology
@@ -62,6 +58,7 @@ def check(
     copied: int = 0,
     waiting: int = 0,
     fetched: int = 0,
+    scans: tuple[int, ...] = (),
     incarnations: int = 3,
 ) -> None:
     check_turn(
@@ -70,15 +67,16 @@ def check(
         copied=copied,
         waiting=waiting,
         fetched=fetched,
+        scans=scans,
         limits=LIMITS,
         topology=TOPOLOGY,
         incarnations=incarnations,
     )
 
 
-def test_items_of_counts_the_requests_and_scan_results_in_events() -> None:
+def test_items_of_counts_the_requests_and_fetched_keys_in_events() -> None:
     requests = PeerRequests(1, reads=[READ, READ])
-    assert items_of([requests, PeerReplies(1), Scanned(1, [(b"", b"")]), Scanned(2, None)]) == 5
+    assert items_of([requests, PeerReplies(1), Resume(1, [KEY]), Resume(2)]) == 5
 
 
 def test_each_losing_sibling_to_log_counts_as_one_input_item() -> None:
@@ -137,7 +135,15 @@ def test_turn_may_reset_the_floors_of_all_partitions_and_incarnations() -> None:
 
 
 def test_turn_within_the_bounds_of_its_input_passes() -> None:
-    check(turn_of(messages=12, entries=20, slices=2, limit=64), items=2, fetched=2)
+    check(turn_of(messages=12, entries=20), items=2, fetched=2, scans=(64, 64))
+
+
+@pytest.mark.parametrize(
+    ("scans", "what"), [((512,) * 20, "entries scanned"), ((513,), "entries of a slice")]
+)
+def test_checker_detects_a_turn_that_scans_too_much(scans, what) -> None:
+    with pytest.raises(Broken, match=what):
+        check(turn_of(), scans=scans)
 
 
 @pytest.mark.parametrize(
@@ -145,11 +151,9 @@ def test_turn_within_the_bounds_of_its_input_passes() -> None:
     [
         (turn_of(messages=30), 0, "messages sent"),
         (turn_of(entries=200), 0, "entries written"),
-        (turn_of(slices=20), 0, "slices asked for"),
-        (turn_of(slices=1, limit=100_000), 0, "entries of a slice"),
         (turn_of(), 1_000, "keys fetched"),
     ],
-    ids=["messages", "entries", "slices", "a long slice", "keys"],
+    ids=["messages", "entries", "keys"],
 )
 def test_checker_detects_a_turn_that_exceeds_a_bound(turn: Turn, fetched: int, what: str) -> None:
     with pytest.raises(Broken, match=rf"9-turns-are-bounded: [\d,]+ {what} in one turn"):

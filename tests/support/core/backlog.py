@@ -8,7 +8,7 @@ from typing import Any
 from kvnode.core.backlog import Backlog, Portion
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientOps, Event, Instant, Scanned, SessionId
+from kvnode.core.messages import ClientOps, Event, Instant, Resume, SessionId
 from kvnode.core.turns.prefetch import PrefetchKeys
 from tests.unit.core.builders import get, put
 
@@ -21,7 +21,7 @@ def name(number: int) -> StorageKey:
 
 
 def plan(events: Sequence[Event]) -> PrefetchKeys:
-    """Prefetch a record for a get, a hint for a put, and records and tombstones for a slice."""
+    """Prefetch a record for a get, a hint for a put, and records and tombstones for a task."""
     records: dict[StorageKey, None] = {}
     hints: dict[bytes, None] = {}
     tombstones: dict[StorageKey, None] = {}
@@ -30,8 +30,8 @@ def plan(events: Sequence[Event]) -> PrefetchKeys:
             case ClientOps(_, gets, puts):
                 records.update((one.key, None) for one in gets)
                 hints.update((one.key, None) for one in puts)
-            case Scanned(_, pairs):
-                tombstones.update((StorageKey(key), None) for key, _ in pairs or ())
+            case Resume(_, keys):
+                tombstones.update(dict.fromkeys(keys))
                 records.update(tombstones)
     return PrefetchKeys(list(records), list(hints), list(tombstones))
 

@@ -131,6 +131,8 @@ class Cluster:
         """The responses to calls of the change feed, oldest first."""
         self.resumes: deque[tuple[int, Resume]] = deque()
         """The events with which the nodes' tasks continue."""
+        self.holds_tasks = False
+        """Whether those tasks continue only in `step_tasks`."""
         self.decided: dict[int, Topology] = {}
         """The topologies that the nodes have agreed on, by epoch."""
         self._holds: Selector = nothing
@@ -221,12 +223,17 @@ class Cluster:
 
     def deliver(self) -> None:
         """Deliver the messages in flight, and those that they cause, without letting time pass."""
-        while self.network or self.resumes:
+        while self.network or (self.resumes and not self.holds_tasks):
             self.step()
+
+    def step_tasks(self) -> None:
+        """Let each task that waits for its next turn continue once, also with `holds_tasks`."""
+        for _ in range(len(self.resumes)):
+            self.turn(*self.resumes.popleft())
 
     def step(self) -> None:
         """Let the oldest waiting task continue or, if there is none, deliver the oldest message."""
-        if self.resumes:
+        if self.resumes and not self.holds_tasks:
             self.turn(*self.resumes.popleft())
             return
         envelope = self.network.popleft()

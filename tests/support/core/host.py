@@ -86,6 +86,13 @@ class Host:
             self.engine.write(turn.batch)
         return turn
 
+    def run(self, *events: Event, now: Instant = NOW, wall_ms: int = WALL_MS) -> list[Turn]:
+        """Run a turn, and further ones until all tasks wait for time to pass or for other nodes."""
+        turns = [self.turn(*events, now=now, wall_ms=wall_ms)]
+        while resumes := turns[-1].out.resumes:
+            turns.append(self.turn(*resumes, now=now, wall_ms=wall_ms))
+        return turns
+
     def save_topology(self, topology: Topology) -> None:
         """Make a topology durable, as the runtime does before the node uses it."""
         batch = WriteBatch()

@@ -30,12 +30,16 @@ class TaskRig:
 
     def start(self, steps, name=None) -> None:
         """Start a task, and run it until it waits."""
+        self.add(steps, name)
+        self.run()
+
+    def add(self, steps, name=None) -> None:
+        """Add a task, which begins in the next turn."""
 
         def recorded():
             self.results[name] = yield from steps
 
         self.group.start(name, recorded())
-        self.run()
 
     def turn(self, *events) -> Outbox:
         """Run one turn with these `Resume` events, and write its batch."""

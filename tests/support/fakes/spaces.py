@@ -2,8 +2,7 @@
 
 Crashes are left to the engines (tests.support.fakes.faulty_engine, and the simulator's disk).
 
-Every call checks the preconditions of kvnode.storage.port. Tests that keep their data in a
-dictionary answer scans with `answer_scan`, so that there is only one fake of a scan.
+Every call checks the preconditions of kvnode.storage.port.
 
 Invariants:
 - An unreadable key is reported as a failure, never as absent, until it is written again.

@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 
 from kvnode.cli.main import main
-from kvnode.core.antientropy.exchange_runner import ExchangeRunner
+from kvnode.core.antientropy import exchange_runner
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
 from kvnode.core.conflicts.settler import Settler
@@ -23,14 +23,16 @@ from kvnode.core.eviction.evictor import Evictor
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.service import job_of_request
+from kvnode.core.jobs.steps import Sleep
 from kvnode.core.journal.expiry import ExpiryScan
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
+from kvnode.core.local_store import LocalStore
 from kvnode.core.node import Node
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
+from kvnode.core.request_ids import job_of_request
 from kvnode.core.summaries.cache import SummaryCache
 from tests.support.processes.lowered_node import replace_constants
 
@@ -66,34 +68,40 @@ def bugs_of(cluster_directory: Path) -> Path:
     return cluster_directory / "bugs"
 
 
-def _plant_in_timers(bugs: Path) -> None:
+def _plant_in_tasks(bugs: Path) -> None:
     nodes, create = [], Node.__init__
 
     def remember(self, **arguments):
         nodes.append(self)
         create(self, **arguments)
 
-    def with_bug(name, on_time):
-        def buggy(self, *args, **kwargs):
-            if (bugs / name).exists():
-                replica = nodes[-1].replica
-                for partition in range(replica.topology.partitions):
-                    replica.clear(partition)
-                raise PlantedBug(name)
-            return on_time(self, *args, **kwargs)
+    def strike(service):
+        while not (bugs / service.job).exists():
+            yield Sleep(service.now + 100_000)
+        replica = nodes[-1].replica
+        for partition in range(replica.topology.partitions):
+            replica.clear(partition)
+        raise PlantedBug(service.job)
+
+    def with_bug(run):
+        def buggy(self):
+            self.new_group().start(None, strike(self))
+            return run(self)
 
         return buggy
 
     Node.__init__ = remember
-    for name, component in COMPONENTS.items():
-        component.on_time = with_bug(name, component.on_time)
+    for component in COMPONENTS.values():
+        component.run = with_bug(component.run)
 
 
 def _plant_in_anti_entropy(bugs: Path) -> None:
-    list_keys, on_write = ExchangeRunner._list, Replica.on_write
+    scan, on_write = LocalStore.scan, Replica.on_write
 
-    def buggy_list(self, run, step):
-        list_keys(self, run, step._replace(limit=0) if (bugs / INVALID_SCAN).exists() else step)
+    def buggy_scan(self, family, start, end, limit, **options):
+        caller = sys._getframe(1).f_globals["__name__"]
+        is_active = caller == exchange_runner.__name__ and (bugs / INVALID_SCAN).exists()
+        return scan(self, family, start, end, 0 if is_active else limit, **options)
 
     def buggy_write(self, write, now):
         reply = on_write(self, write, now)
@@ -102,13 +110,13 @@ def _plant_in_anti_entropy(bugs: Path) -> None:
             raise PlantedBug(BAD_REPAIR)
         return reply
 
-    ExchangeRunner._list, Replica.on_write = buggy_list, buggy_write
+    LocalStore.scan, Replica.on_write = buggy_scan, buggy_write
 
 
 if __name__ == "__main__":
     arguments = sys.argv[1:]
     directory = bugs_of(Path(arguments[arguments.index("--config") + 1]).parent)
     replace_constants()
-    _plant_in_timers(directory)
+    _plant_in_tasks(directory)
     _plant_in_anti_entropy(directory)
     sys.exit(main(["serve", *arguments]))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core import backlog
-from kvnode.core.messages import Instant, PeerUp, Scanned
+from kvnode.core.messages import Instant, PeerUp, Resume
 from tests.support.core.backlog import NOW, ROOM, BacklogRig, gets, ids, name, puts
 
 
@@ -53,21 +53,19 @@ def test_oldest_deferred_event_is_always_handled_in_the_next_turn() -> None:
         assert bench.backlog.first is not first
 
 
-def test_slice_is_truncated_to_the_records_that_fit() -> None:
+def test_a_task_continues_with_the_records_that_fit() -> None:
     bench = BacklogRig(*[ROOM] * 20)
-    (received,) = bench.turn(Scanned(1, [(name(number), b"") for number in range(20)])).events
-    assert received == Scanned(1, [(name(number), b"") for number in range(4)], is_cut=True)
+    (received,) = bench.turn(Resume(1, [*map(name, range(20))])).events
+    assert received == Resume(1, [*map(name, range(4))])
     assert not bench.backlog
 
 
-def test_slice_whose_first_record_does_not_fit_is_deferred_to_the_next_turn() -> None:
+def test_a_task_whose_first_record_does_not_fit_is_deferred_to_the_next_turn() -> None:
     bench = BacklogRig(*[ROOM] * 20)
-    slice_ = Scanned(1, [(name(number), b"") for number in range(10, 20)])
-    assert ids(bench.turn(gets(*range(4)), slice_)) == [0, 1, 2, 3]
-    assert bench.backlog.first is slice_
-    (received,) = bench.turn().events
-    assert isinstance(received, Scanned)
-    assert received.is_cut
+    resume = Resume(1, [*map(name, range(10, 20))])
+    assert ids(bench.turn(gets(*range(4)), resume)) == [0, 1, 2, 3]
+    assert bench.backlog.first is resume
+    assert bench.turn().events == [Resume(1, [*map(name, range(10, 14))])]
 
 
 def test_since_is_the_arrival_time_of_the_oldest_deferred_event() -> None:

@@ -16,7 +16,7 @@ from kvnode.core.messages import (
     PeerUp,
     ReplicaRead,
     ReplicaReadReply,
-    Scanned,
+    Resume,
     SessionId,
     Status,
 )
@@ -39,8 +39,8 @@ def waits(event: Event) -> bool:
             return MISSING in [
                 request.key for request in requests if isinstance(request, StateRequest)
             ]
-        case Scanned(_, pairs):
-            return MISSING in [key for key, _ in pairs or ()]
+        case Resume(_, keys):
+            return MISSING in keys
     return False
 
 
@@ -93,16 +93,11 @@ def test_peer_requests_and_replies_are_split_like_client_operations() -> None:
     )
 
 
-def test_slice_is_cut_at_the_first_missing_record_or_deferred_if_that_is_its_first() -> None:
-    slices = [
-        Scanned(1, [(KEY, b""), (MISSING, b""), (KEY, b"")]),
-        Scanned(2, [(MISSING, b""), (KEY, b"")]),
-        Scanned(3, [(KEY, b"")]),
-        Scanned(4, None),
-    ]
-    assert parted(PeerUp(2), *slices) == (
-        [PeerUp(2), Scanned(1, [(KEY, b"")], is_cut=True), *slices[2:]],
-        [slices[1]],
+def test_a_task_continues_before_its_first_missing_record_or_waits_if_that_is_its_first() -> None:
+    resumes = [Resume(1, [KEY, MISSING, KEY]), Resume(2, [MISSING, KEY]), Resume(3, [KEY])]
+    assert parted(PeerUp(2), *resumes) == (
+        [PeerUp(2), Resume(1, [KEY]), resumes[2]],
+        [resumes[1]],
     )
 
 
@@ -110,7 +105,7 @@ def test_event_that_cannot_be_split_is_returned_unchanged() -> None:
     for event in (
         ClientOps(SessionId(9), [get()], ()),
         PeerUp(2),
-        Scanned(1, []),
+        Resume(1),
         BackgroundRequests(2, []),
     ):
         assert pieces(event)[0] is event

@@ -182,16 +182,6 @@ def test_a_turn_without_events_writes_and_sends_nothing() -> None:
     assert (turn.out.peers, turn.out.clients, turn.out.held_peers) == ({}, {}, {})
 
 
-def test_background_jobs_pause_on_a_full_disk_and_recheck_every_second() -> None:
-    host = single_node()
-    host.node.replica.has_reserve = False
-    turn = host.turn(PeerUp(2), clock(2, 0))  # Reaping waits for peers to confirm the clock.
-    assert turn.out.scans == []
-    assert host.node.next_wake() == at(SECOND_US)
-    host.node.replica.has_reserve = True
-    assert host.turn(now=at(SECOND_US)).out.scans
-
-
 def test_the_same_events_give_the_same_turn() -> None:
     events = (PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get()]), writes("b1"))
     one, other = single_node().turn(*events), single_node().turn(*events)

@@ -94,11 +94,13 @@ def test_values_count_again_when_a_fast_clock_is_corrected():
 
 def test_the_total_is_known_at_once_after_a_crash():
     cluster = start()
-    write(cluster, Put(bytes(96)), A)
+    write(cluster, Put(bytes(96)), *KEYS[2:])
     cluster.hold_sync(2)
     write(cluster, Put(bytes(96)), B)
+    cluster.holds_tasks = True
     cluster.restart(2)
-    assert (count(cluster, 2).total, count(cluster, 2).is_counted) == (100, False)
+    assert (count(cluster, 2).total, count(cluster, 2).is_counted) == (100 * len(KEYS[2:]), False)
+    cluster.holds_tasks = False
     cluster.advance(1)
     assert_exact(cluster)
 
@@ -108,17 +110,20 @@ def test_the_total_is_known_at_once_after_a_crash():
 def test_existing_records_are_counted_while_they_change():
     cluster, draw = start(max_bytes=0), random.Random(1)
     write(cluster, Put(bytes(96)), *KEYS[50:])
+    cluster.holds_tasks = True
     cluster.install(limited(cluster.topology))
+    rounds = 0
     while not count(cluster).is_counted:
-        stale = [(node, cluster[node].answer(scan)) for node, scan in cluster.scans]
-        cluster.scans.clear()
+        rounds += 1
         for operation in (Put(b"v"), Put(b"brief", cluster.wall_ms + 1_500), Delete()):
             write(cluster, operation, *draw.sample(KEYS, 40))
-        for node, event in stale:
-            cluster.turn(node, event)
         cluster.now += builders.SECOND_US
+        cluster.step_tasks()
         for node in cluster.running:
             cluster.turn(node)
+    cluster.holds_tasks = False
+    cluster.advance(0.1)
+    assert rounds > 0
     assert_exact(cluster)
     cluster.advance(2)
     assert_exact(cluster)

@@ -1,24 +1,42 @@
-"""Tests that background request ids are unique across jobs and incarnations."""
+"""Background request ids are unique across jobs and incarnations, and name their job."""
 
 from __future__ import annotations
 
-from kvnode.core.request_ids import TAG_MASK, RequestIdAllocator, make_tag
+import pytest
 
-KIND, OTHER = make_tag(0b1010, 1), make_tag(0b0111, 0xF0)
-NUMBER = (1 << 64) - 1 - TAG_MASK
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.request_ids import TAG_MASK, RequestIdAllocator, job_of_request, job_tag
+
+TAG = job_tag(JobName.SETTLING)
 
 
-def test_id_keeps_its_tag_for_any_actor() -> None:
-    ids = RequestIdAllocator((1 << 64) - 1)
-    assert ids.next(KIND) & ~NUMBER == KIND
-    assert ids.next(OTHER) & ~NUMBER == OTHER
+@pytest.mark.parametrize("job", JobName)
+def test_id_keeps_its_tag_for_any_actor_and_is_no_id_of_a_client_operation(job) -> None:
+    request_id = RequestIdAllocator((1 << 64) - 1).next(job_tag(job))
+    assert request_id & TAG_MASK == job_tag(job)
+    assert OPERATION_ID_MAX < request_id < 1 << 64
 
 
 def test_requests_of_different_jobs_never_share_a_number() -> None:
     ids = RequestIdAllocator(7)
-    assert len({ids.next(kind) & NUMBER for kind in (KIND, OTHER, KIND)}) == 3
+    assert len({ids.next(job_tag(job)) & ~TAG_MASK for job in JobName}) == len(JobName)
 
 
 def test_ids_of_different_incarnations_are_far_apart() -> None:
-    first, second = (RequestIdAllocator(actor).next(KIND) for actor in (1, 2))
+    first, second = (RequestIdAllocator(actor).next(TAG) for actor in (1, 2))
     assert second - first > 1_000_000
+
+
+@pytest.mark.parametrize(
+    ("label", "job"),
+    [
+        (0b0111, JobName.SETTLING),
+        (0b1000, JobName.HANDOFF),
+        (0b1010, JobName.ANTI_ENTROPY),
+        (0b1101, JobName.SCRUBBING),
+        (0b1111, JobName.SCRUBBING),
+    ],
+)
+def test_request_of_a_released_version_is_attributed_to_its_job(label, job):
+    assert job_of_request(label << 60 | (1 << 56) - 1) is job

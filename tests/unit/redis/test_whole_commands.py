@@ -13,6 +13,7 @@ from itertools import count
 import pytest
 
 from kvnode.core.background_messages import BackgroundRequests, EvictKeys, Victim
+from kvnode.core.jobs.steps import Fetch, Wait
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode
 from kvnode.core.quorum.refusals import refused
@@ -374,9 +375,15 @@ async def evict(trial):
 
 
 async def evictor_rests(site):
-    runner = site.node.evictor.runner
+    """Wait until no task waits for a record or a request. It may still wait for a latch."""
+    runner = site.node.runner
+
+    def is_working():
+        steps = [task.step for task in runner._waiting.values()]
+        return runner._ready or any(isinstance(step, Fetch | Wait) for step in steps)
+
     await turns()
-    while runner._ready or len(runner.awaited) > len(runner._latching):  # noqa: ASYNC110
+    while is_working():  # noqa: ASYNC110
         await asyncio.sleep(0.001)
 
 

@@ -46,7 +46,7 @@ def validator(cluster: Topology | None = None, *, now: Instant = NOW, **limits: 
     return Validator(lambda: known, Limits(**limits), cluster_key=CLUSTER_KEY, now_us=lambda: now)
 
 
-def node(cluster: Topology | None = None, *, number: int = 1, **limits: Any) -> Node:
+def node(cluster: Topology | None = None, *, number: int = 1, engine=None, **limits: Any) -> Node:
     return Node(
         number=number,
         actor=ACTOR,
@@ -55,6 +55,7 @@ def node(cluster: Topology | None = None, *, number: int = 1, **limits: Any) -> 
         cluster_key=CLUSTER_KEY,
         node_clock=NodeClock(),
         hints=Hints(bytes_max=1 << 20),
+        scan=(engine or FaultyEngine()).scan,
     )
 
 
@@ -92,8 +93,8 @@ class Driven:
     """A node with an in-memory store and a pump. Create it inside a running event loop."""
 
     def __init__(self, cluster: Topology | None = None, **limits: Any) -> None:
-        self.node = node(cluster, **limits)
         self.engine = FaultyEngine()
+        self.node = node(cluster, engine=self.engine, **limits)
         self.post = FakePost()
         self.syncs: list[Position] = []
         self.later: list[Position] = []

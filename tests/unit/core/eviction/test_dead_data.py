@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.batch import Family
 from kvnode.core.keys import is_member, sort_part_at
 from kvnode.core.messages import ErrorCode, PutResult
-from kvnode.core.recount import MEMBER_SCANS, RECOUNT_BATCH
+from kvnode.core.recount import RECOUNT_BATCH
 from kvnode.core.replica import dead_members
 from kvnode.core.replica.dead_members import header_of
 from kvnode.core.replica.record_sizes import sizes_of
@@ -178,26 +178,22 @@ def expected_size(host, now_ms):
     return total
 
 
-@pytest.mark.threshold("kvnode.core.recount.MEMBER_SCANS")
 @pytest.mark.parametrize("seed", range(3))
 def test_the_count_is_exact_although_members_change_while_they_are_read(seed):
     cluster, draw = cache(1 << 30, members=1, evict=Evict.NONE, n=1, r=1, w=1), random.Random(seed)
-    names = [b"%d" % number for number in range(MEMBER_SCANS + 2)]
+    names = [b"%d" % number for number in range(10)]
     for name in names:
         create_hash(cluster, range(RECOUNT_BATCH + 50 if name < b"2" else 20), name)
+    cluster.holds_tasks = True
     for _ in range(60):
-        stale = [(node, cluster[node].answer(scan)) for node, scan in cluster.scans]
-        cluster.scans.clear()
-        deliver, cluster.deliver = cluster.deliver, lambda: None
         for name in draw.sample(names, draw.choice((2, len(names)))):
             if draw.random() < 0.5:
                 write(cluster, Delete(), key(name))
             fields = draw.sample(range(RECOUNT_BATCH + 50), 5)
             create_hash(cluster, fields, name, ttl_ms=draw.choice((0, 0, 300)))
-        cluster.deliver = deliver
-        for node, event in stale:
-            cluster.turn(node, event)
+        cluster.step_tasks()
         cluster.now += 30_000
         cluster.turn(1)
+    cluster.holds_tasks = False
     cluster.advance(2)
     assert sizes(cluster) == [expected_size(cluster[1], cluster.wall_ms)]

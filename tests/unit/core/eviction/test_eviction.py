@@ -12,7 +12,7 @@ from kvnode.core.eviction import sampling
 from kvnode.core.eviction.removal import DELETES_PER_STEP
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import head_of
-from kvnode.core.messages import ReplicaRead, ReplicaWrite
+from kvnode.core.messages import ReplicaWrite
 from kvnode.core.recount import Recount
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Evict
@@ -184,12 +184,13 @@ def test_an_eviction_loses_to_a_missed_write_however_few_votes_that_has(kind):
 def test_a_key_that_is_written_after_it_was_chosen_is_not_evicted():
     cluster = cache()
     cluster.put(KEY, b"old")
-    cluster.hold(lambda _, receiver, message: isinstance(message, ReplicaRead))
+    cluster.holds_tasks = True
     lower_limit(cluster)
-    assert cluster.held
+    assert any(KEY in resume.keys for _, resume in cluster.resumes)
     cluster.put(KEY, b"new")
     lower_limit(cluster, 1_000)
-    cluster.release()
+    cluster.holds_tasks = False
+    cluster.advance(1)
     assert cluster.get(KEY).value == b"new"
 
 

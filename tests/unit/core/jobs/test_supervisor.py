@@ -17,22 +17,19 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
-from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.jobs.failures import JobFailed, JobFailure, JobName
 from kvnode.core.messages import (
     PeerDown,
-    PeerReplies,
     PeerRequests,
     PeerUp,
     ReplicaRead,
     ReplicaWriteReply,
-    Scanned,
     Status,
     TopologyChanged,
 )
-from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
+from kvnode.core.request_ids import job_tag
 from kvnode.core.ring.member_status import MemberStatus
 from tests.support.core.single_node import single_node
 from tests.support.processes.buggy_node import COMPONENTS, PlantedBug
@@ -41,42 +38,28 @@ from tests.unit.core.builders import KEY, SECOND_US, at, record, replica_write, 
 PEER = 2
 RESUMES_AT = at(10 * SECOND_US)
 NEXT_TOPOLOGY = replace(topology(3), epoch=topology(3).epoch + 1)
-
-
-def id_of(service: str) -> int:
-    """Return an id of one of a node's services. Services have the same tags on every node."""
-    return getattr(single_node().node.background, service)._new_id()
-
-
-REPAIR = replica_write(record(version("a1")), id=id_of("schedule"))
-HINT = REPAIR._replace(id=id_of("handoff"))
-RECOVERY_READ = ReplicaRead(id_of("integrity"), KEY, at(SECOND_US), b"")
-HINT_STORED = ReplicaWriteReply(HINT.id, Status.DONE, b"")
+REPAIR = replica_write(record(version("a1")), id=job_tag(JobName.ANTI_ENTROPY))
+HINT = REPAIR._replace(id=job_tag(JobName.HANDOFF))
+RECOVERY_READ = ReplicaRead(job_tag(JobName.SCRUBBING), KEY, at(SECOND_US), b"")
+STATE = StateRequest(1, KEY, 1, b"")
 
 # The job, a method in which it has a bug, and an event that calls this method.
 BUGS = [
-    *((name, component, "on_time", PeerUp(PEER)) for name, component in COMPONENTS.items()),
+    *((name, component, "run", PeerUp(PEER)) for name, component in COMPONENTS.items()),
     (JobName.ANTI_ENTROPY, ExchangeSchedule, "on_up", PeerUp(PEER)),
     (JobName.SETTLING, Settler, "on_down", PeerDown(PEER)),
     (JobName.REBALANCING, Rebalancer, "on_topology", TopologyChanged(NEXT_TOPOLOGY)),
-    (JobName.REAPING, Reaper, "needs", Scanned(id_of("reaper"), [(b"name", b"")])),
-    (JobName.REAPING, Reaper, "on_scanned", Scanned(id_of("reaper"), [])),
+    (JobName.SETTLING, Pruner, "keys_for", BackgroundRequests(PEER, [STATE])),
     (
         JobName.ANTI_ENTROPY,
         ExchangeResponder,
         "on_request",
         BackgroundRequests(PEER, [RootsRequest(1, ())]),
     ),
-    (
-        JobName.SETTLING,
-        Pruner,
-        "on_request",
-        BackgroundRequests(PEER, [StateRequest(1, KEY, 1, b"")]),
-    ),
+    (JobName.SETTLING, Pruner, "on_request", BackgroundRequests(PEER, [STATE])),
     (JobName.ANTI_ENTROPY, Replica, "on_write", PeerRequests(PEER, [REPAIR], (), ())),
     (JobName.HANDOFF, Replica, "on_write", PeerRequests(PEER, [HINT], (), ())),
     (JobName.SCRUBBING, Replica, "on_read", PeerRequests(PEER, (), [RECOVERY_READ], ())),
-    (JobName.HANDOFF, Handoff, "on_write_reply", PeerReplies(PEER, [HINT_STORED], (), ())),
 ]
 each_bug = pytest.mark.parametrize(
     ("job", "owner", "method", "event"),
@@ -89,6 +72,10 @@ def raise_bug(*_, **__):
     raise PlantedBug
 
 
+def run_into_bug(_):
+    yield raise_bug()
+
+
 def with_paused(job):
     return single_node(job_failures={job: JobFailure(1, RESUMES_AT, "PlantedBug")})
 
@@ -99,7 +86,7 @@ def sent(turn, peer=PEER):
 
 @each_bug
 def test_an_exception_is_attributed_to_its_job(monkeypatch, job, owner, method, event):
-    monkeypatch.setattr(owner, method, raise_bug)
+    monkeypatch.setattr(owner, method, run_into_bug if method == "run" else raise_bug)
     with pytest.raises(JobFailed) as failed:
         single_node().turn(event)
     assert failed.value.job is job
@@ -108,7 +95,7 @@ def test_an_exception_is_attributed_to_its_job(monkeypatch, job, owner, method, 
 
 @each_bug
 def test_a_paused_job_is_not_called_until_it_resumes(monkeypatch, job, owner, method, event):
-    monkeypatch.setattr(owner, method, raise_bug)
+    monkeypatch.setattr(owner, method, run_into_bug if method == "run" else raise_bug)
     host = with_paused(job)
     host.turn(event)
     assert host.node.next_wake() <= RESUMES_AT

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientDigest,
@@ -16,6 +15,7 @@ from kvnode.core.messages import (
     Event,
     PeerRequests,
     ReplicaRead,
+    Resume,
     SessionId,
 )
 from kvnode.core.replica import record_store
@@ -126,8 +126,7 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
             lambda it: it.decoded(KEY, REPAIR.record), 1,
         ),
         (
-            BackgroundResponses(2, [KeysResponse(1, True, (OTHER,), (), True, b"", (COPIED,))]),
-            OTHER, None,
+            Resume(1, [OTHER], incoming=[COPIED]), OTHER, None,
             lambda it: store_streamed(it, OTHER, COPIED), 1,
         ),
     ],
