@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.background_messages import BackgroundResponses, HashesResponse, KeysResponse
+from kvnode.core.background_messages import BackgroundResponses, HashesResponse
 from kvnode.core.messages import (
     PeerReplies,
     PeerRequests,
@@ -10,9 +10,9 @@ from kvnode.core.messages import (
     PutResult,
     ReplicaReadReply,
     ReplicaWriteReply,
+    Resume,
     Status,
 )
-from kvnode.core.versions.record import Encoded
 from kvnode.runtime.events import as_events, size_of
 from tests.unit.core.builders import KEY, record, replica_write, version
 
@@ -32,7 +32,6 @@ def test_an_event_counts_by_its_operations() -> None:
     assert [size_of(PeerRequests(2, [written] * 3)), size_of(PeerUp(2))] == [3, 1]
 
 
-def test_size_of_a_transfer_response_is_its_number_of_records() -> None:
-    copies = KeysResponse(1, True, (KEY,) * 3, (), True, b"", (Encoded(b"record"),) * 3)
-    assert size_of(BackgroundResponses(2, [copies, copies])) == 6
+def test_size_of_a_tasks_event_is_its_number_of_records() -> None:
+    assert [size_of(Resume(1, keys)) for keys in ([KEY] * 3, [])] == [3, 1]
     assert size_of(BackgroundResponses(2, [HashesResponse(1, True, ())])) == 1
