@@ -21,20 +21,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from itertools import count
-from typing import Protocol, cast
+from typing import Protocol
 
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, Hints, hint_record, owner_bounds, split_hint_key
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner, TaskGroup
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Ask,
-    Responses,
-    Sleep,
-    Steps,
-    Until,
-)
+from kvnode.core.jobs.steps import Ask, Responses, Sleep, Steps, Until
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import (
     Instant,
@@ -42,6 +36,7 @@ from kvnode.core.messages import (
     ReplicaRead,
     ReplicaReadReply,
     ReplicaWrite,
+    ReplicaWriteReply,
     Status,
     WriteKind,
 )
@@ -68,6 +63,7 @@ _SOON_US = 10_000
 cause many small scans, which cost more than the hints in them.
 """
 _BURST_US = 50_000
+"""After an idle period, this many microseconds' worth of the rate limit may be sent at once."""
 
 
 class Placement(Protocol):
@@ -98,9 +94,15 @@ class _Walk:
     """Whether this pass found hints whose keys have moved to other owners, or hints that were
     already in flight. Either requires another pass.
     """
+    cursor: bytes | None = b""
+    """The key at which the pass continues: empty at its start, and None at its end."""
     in_flight: int = 0
     is_resting: bool = False
-    """Whether the task waits for its next pass."""
+    """Whether the task is in a pause that may be ended early, unlike a wait for the rate limit."""
+
+    def rewind(self) -> None:
+        """Have the next batch begin with the owner's first hint."""
+        self.cursor = b""
 
 
 class Handoff(Service):
@@ -147,15 +149,19 @@ class Handoff(Service):
     def on_up(self, peer: NodeNumber) -> None:
         """Start delivering hints to a node that has become reachable."""
         self._up[peer] = None
-        # A hint that was stored for another owner may have to go to this peer, if its key has
-        # moved.
-        self._passes.cancel(lambda owner: owner == peer or self._walks[owner].reroutes)
+        for owner, walk in self._walks.items():
+            # A hint that was stored for another owner may have to go to this peer, if its key has
+            # moved.
+            if owner == peer or walk.reroutes:
+                walk.rewind()
+                self._end_rest(owner)
 
     def on_topology(self, changed: Set[Partition]) -> None:
         """Recheck all hints after a topology change, because their keys may have new owners."""
-        for walk in self._walks.values():
+        for owner, walk in self._walks.items():
             walk.reroutes = True
-        self._passes.cancel()
+            walk.rewind()
+            self._end_rest(owner)
 
     def on_down(self, peer: NodeNumber) -> None:
         """Stop delivering hints to a peer that has gone down, and keep those hints."""
@@ -167,9 +173,9 @@ class Handoff(Service):
 
         The limits on hints in flight and on the delivery rate still apply.
         """
-        for owner, walk in self._walks.items():
-            if owner in self._up and walk.is_resting:
-                self._passes.wake(owner)
+        for owner in self._walks:
+            if owner in self._up:
+                self._end_rest(owner)
 
     # ---- passes over one owner's hints -----------------------------------------------------
 
@@ -187,43 +193,59 @@ class Handoff(Service):
         return [owner for owner, each in ledgers if each.pending and owner not in self._passes]
 
     def _attend(self, owner: NodeNumber, walk: _Walk) -> Steps[None]:
-        while self._hints.ledgers[owner].pending:
-            walk.is_resting, rest_us = False, _REST_US
-            if walk.reroutes or self._may_walk(owner):
-                yield from self._pass(owner, walk)
+        """Pass over an owner's hints, with pauses in between, until none is left."""
+        while self._hints.pending_for(owner):
+            walk.rewind()
+            rest_us = _REST_US
+            while walk.cursor is not None and (walk.reroutes or self._may_walk(owner)):
+                yield from self._send_batch(owner, walk)
+            if walk.cursor is None:
                 if not (owner in self._up or (walk.reroutes and not walk.needs_another_pass)):
                     rest_us = _LONG_REST_US
                 walk.reroutes, walk.needs_another_pass = walk.needs_another_pass, False
-            walk.is_resting = True
-            yield Sleep(self.now + rest_us)
+            yield from self._rest(walk, self.now + rest_us)
 
-    def _pass(self, owner: NodeNumber, walk: _Walk) -> Steps[None]:
-        start, end = cast("tuple[bytes | None, bytes]", owner_bounds(owner))
-        while start is not None and (walk.reroutes or self._may_walk(owner)):
-            size = yield from self._await_capacity(walk)
-            page = self.store.scan(Family.HINTS, start, end, size)
-            self._hints.on_scanned(page.pairs)
-            for name, _ in page.pairs:
-                if (hint := self._hints.current(name)) is not None and self._hints.is_sent(name):
-                    walk.needs_another_pass = True
-                elif hint is not None:
-                    self._send(name, hint, walk)
-            start, began = page.next, self.now
-            yield Sleep()
-            if self.tick.is_busy and walk.in_flight:
-                yield Until(lambda: not walk.in_flight)
-                yield Sleep(rests_until(began, self.now))
-
-    def _await_capacity(self, walk: _Walk) -> Steps[int]:
-        """Wait until the rate limit and the window allow a batch, and return its size."""
-        window, is_busy = self._limits.hint_window, self.tick.is_busy
-        rate = self._limits.hint_rate * (1 if is_busy else _IDLE_FACTOR)
-        most = min(_SLICE, window // _BUSY_SHARE if is_busy else window, rate * _BURST_US // 10**6)
-        size = max(1, most)
-        if (at := self._rate.reserve(self.now, size, rate)) > self.now:
+    def _send_batch(self, owner: NodeNumber, walk: _Walk) -> Steps[None]:
+        """Send the next hints of a pass, once the window and the rate limit allow it."""
+        yield Until(lambda: self._has_capacity(walk))
+        size = self._batch_size()
+        if (at := self._rate.reserve(self.now, size, self._per_s())) > self.now:
             yield Sleep(max(at, self.now + _SOON_US))
-        yield Until(lambda: walk.in_flight + size <= (size if is_busy else window))
-        return size
+        first, end = owner_bounds(owner)
+        page = self.store.scan(Family.HINTS, walk.cursor or first, end, size)
+        self._hints.on_scanned(page.pairs)
+        for name, _ in page.pairs:
+            if self._hints.is_sent(name):
+                walk.needs_another_pass = True
+            elif (hint := self._hints.current(name)) is not None:
+                self._send(name, hint, walk)
+        walk.cursor, began, has_sent = page.next, self.now, walk.in_flight > 0
+        yield Sleep()
+        if has_sent and self.tick.is_busy:
+            yield Until(lambda: self._has_capacity(walk))
+            yield from self._rest(walk, rests_until(began, self.now))
+
+    def _rest(self, walk: _Walk, until: int) -> Steps[None]:
+        walk.is_resting = True
+        yield Sleep(until)
+        walk.is_resting = False
+
+    def _end_rest(self, owner: NodeNumber) -> None:
+        if self._walks[owner].is_resting:
+            self._passes.wake(owner)
+
+    def _per_s(self) -> int:
+        return self._limits.hint_rate * (1 if self.tick.is_busy else _IDLE_FACTOR)
+
+    def _batch_size(self) -> int:
+        window = self._limits.hint_window // (_BUSY_SHARE if self.tick.is_busy else 1)
+        return max(1, min(_SLICE, window, self._per_s() * _BURST_US // 1_000_000))
+
+    def _has_capacity(self, walk: _Walk) -> bool:
+        """Return whether another batch of hints may be in flight to an owner."""
+        if self.tick.is_busy:
+            return not walk.in_flight
+        return walk.in_flight + self._batch_size() <= self._limits.hint_window
 
     def _may_walk(self, owner: NodeNumber) -> bool:
         """Return whether scanning an owner's hints is useful: the owner is reachable, or some of
@@ -251,10 +273,7 @@ class Handoff(Service):
         walk.needs_another_pass |= targets != [owner]
         if all(target in self._up for target in targets):
             self._start(name, walk, self._deliver(key, hint, targets), self._hints.on_delivered)
-        elif self._is_aged(hint.created_ms) and not self._placement.is_moving(key):
-            # An expired hint may be dropped once a write quorum has its record. That is unsafe
-            # while the key is moving, because a quorum of the old replicas is not necessarily a
-            # quorum of the new ones.
+        elif self._is_aged(hint.created_ms):
             self._start(
                 name, walk, self._is_stored_elsewhere(owner, key, hint), self._hints.give_up
             )
@@ -269,7 +288,10 @@ class Handoff(Service):
     def _start(
         self, name: bytes, walk: _Walk, steps: Steps[bool], remove: Callable[[bytes, int], None]
     ) -> None:
-        """Start a task that removes a hint if `steps` returns True and the hint is unchanged."""
+        """Start a task that removes a hint if `steps` returns True and the hint is unchanged.
+
+        The task may begin only in a later turn, so `steps` must check its own preconditions.
+        """
 
         def attempt() -> Steps[None]:
             if (yield from steps):
@@ -283,6 +305,8 @@ class Handoff(Service):
 
     def _deliver(self, key: StorageKey, hint: Hint, targets: Sequence[NodeNumber]) -> Steps[bool]:
         """Send a hint, and return whether all its recipients have acknowledged it."""
+        if not all(target in self._up for target in targets):
+            return False
         deadline = Instant(self.now + _TIMEOUT_US)
         write = ReplicaWrite(0, key, hint_record(key, hint), deadline, WriteKind.HANDOFF, 0)
         replies = yield Ask(dict.fromkeys(targets, write), _TIMEOUT_US, _has_refusal)
@@ -290,6 +314,8 @@ class Handoff(Service):
 
     def _is_stored_elsewhere(self, owner: NodeNumber, key: StorageKey, hint: Hint) -> Steps[bool]:
         """Return whether w other owners have a hint's write, including a majority in its region."""
+        if self._placement.is_moving(key):
+            return False  # A quorum of the old replicas is not necessarily one of the new replicas.
         others = [
             node for node in self._placement.owners_of(key) if node in self._up and node != owner
         ]
@@ -306,7 +332,10 @@ class Handoff(Service):
 
 
 def _has_refusal(replies: Responses) -> bool:
-    return any(reply.status is not Status.DONE for reply in replies.values())
+    return not all(
+        isinstance(reply, ReplicaWriteReply) and reply.status is Status.DONE
+        for reply in replies.values()
+    )
 
 
 def _covers(key: StorageKey, reply: ReplicaReadReply, record: Record) -> bool:

@@ -1,7 +1,6 @@
 """Tests for hint delivery: targets, throttling, deletion and wakeups.
 
-Node 5 stores hints for node 2. Nodes 1 to 3 replicate every key unless a test says otherwise. Scans
-are answered from the store in a separate turn, as in the runtime.
+Node 5 stores hints for node 2. Nodes 1 to 3 replicate every key unless a test says otherwise.
 """
 
 from __future__ import annotations
@@ -13,10 +12,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.batch import WriteBatch
+from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.hints import Hints, hint_key
+from kvnode.core.jobs.runner import Runner
+from kvnode.core.jobs.steps import NEVER, Tick
 from kvnode.core.keys import StorageKey, encode_key
+from kvnode.core.local_store import TURN_PAIRS, LocalStore
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -25,18 +27,15 @@ from kvnode.core.messages import (
     ReplicaReadReply,
     ReplicaWrite,
     ReplicaWriteReply,
-    Scan,
-    Scanned,
     Status,
     WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, decode, encode
-from tests.support.core.services import registry, tick
-from tests.support.fakes.spaces import answer_scan
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, context, record, version
 
 ME = 5
@@ -47,12 +46,6 @@ TIMEOUT_US = 10 * SECOND_US
 SOON_US = 50_000
 """Long enough for the rate limit to allow a delivery."""
 HOUR_MS = 3_600_000
-
-Act = Callable[[Handoff, Outbox], object]
-
-
-def nothing(handoff: Handoff, out: Outbox) -> None:
-    """Do nothing, for a turn without events."""
 
 
 class Keeper:
@@ -65,16 +58,19 @@ class Keeper:
         self.limits = replace(Limits(), **limits)
         self.dropped = self.moving = False
         self.regional: tuple[Quorum, ...] = ()
-        self.registry = registry()
-        self.handoff = Handoff(self.registry, self.hints, self.limits, self, number=ME, alarms=[])
+        self.batch = WriteBatch()
+        self.runner = Runner(RequestIdAllocator(0), LocalStore(self._scan, lambda: self.batch))
+        self.handoff = Handoff(self.runner, self.hints, self.limits, self, number=ME, alarms=[])
+        self.handoff.restart()
         self.now = NOW
         self.wall_ms = WALL_MS
         self.is_busy = False
-        self.scans: list[Scan] = []
+        self.scans = 0
+        self.resumes = []
         self.writes: list[tuple[NodeNumber, ReplicaWrite]] = []
         self.reads: list[tuple[NodeNumber, ReplicaRead]] = []
         for node in up:
-            self.handoff.on_up(node, tick())
+            self.handoff.on_up(node)
         self.age_ms = age_ms
 
     def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
@@ -89,19 +85,39 @@ class Keeper:
     def regional_holders(self, key: StorageKey, owner: NodeNumber) -> tuple[Quorum, ...]:
         return self.regional
 
-    def turn(self, act: Act = nothing) -> None:
-        """Run one turn: handle the event, then run the timers."""
-        batch, out = WriteBatch(), Outbox()
-        self.hints.begin(self.store, frozenset(), batch, self.wall_ms)
-        act(self.handoff, out)
-        self.handoff.on_time(tick(self.now, out, self.wall_ms, is_busy=self.is_busy))
-        for _, name, value in batch.changes:
+    def _scan(self, family, start, end, limit, **_):
+        self.scans += 1
+        return sorted(pair for pair in self.store.items() if start <= pair[0] < end)[:limit]
+
+    def next_wake(self) -> Instant | None:
+        return None if self.runner.due_at == NEVER else self.runner.due_at
+
+    def turn(self, act: Callable[[], object] = lambda: None) -> None:
+        """Handle an event, and run turns until all tasks wait."""
+        self.one_turn(act)
+        for _ in range(1_000):
+            if not self.resumes:
+                return
+            self.one_turn()
+        raise AssertionError("the tasks never come to rest")
+
+    def one_turn(self, act: Callable[[], object] = lambda: None, *, runs: bool = True) -> None:
+        """Handle an event, and then run the tasks unless `runs` is false."""
+        self.batch, out = WriteBatch(), Outbox()
+        self.hints.begin({}, frozenset(), self.batch, self.wall_ms)
+        self.runner.tick = Tick(self.now, self.wall_ms, out, self.is_busy)
+        act()
+        if runs:
+            while self.resumes:
+                self.runner.on_resume(self.resumes.pop())
+            self.runner.run()
+        for _, name, value in self.batch.changes:
             if value is None:
                 self.store.pop(name, None)
             else:
                 self.store[name] = value
         self.hints.check()
-        self.scans += out.scans
+        self.resumes += out.resumes
         for node, messages in out.peers.items():
             for message in messages:
                 if isinstance(message, ReplicaWrite):
@@ -112,7 +128,10 @@ class Keeper:
     def keep(
         self, count: int = 1, *, owner: NodeNumber = AWAY, state: Record = STATE, w: int = 2
     ) -> None:
-        def act(handoff: Handoff, out: Outbox) -> None:
+        """Store hints. The tasks see them in their next turn."""
+
+        def act() -> None:
+            self.hints.begin(self.store, frozenset(), self.batch, self.wall_ms)
             for number in range(count):
                 if count == 1:
                     self.hints.keep(owner, KEY, state, w=w)
@@ -121,39 +140,27 @@ class Keeper:
                 self.hints.keep(owner, key, record(version("a1", key=key)), w=w)
 
         self.wall_ms -= self.age_ms
-        self.turn(act)
+        self.one_turn(act, runs=False)
+        self.runner.wake(self.now)
         self.wall_ms += self.age_ms
 
-    def scan(self, pairs: list[tuple[bytes, bytes]] | str | None = "as stored") -> None:
-        """Answer the oldest outstanding scan."""
-        scan = self.scans.pop(0)
-        if isinstance(pairs, str):
-            pairs = answer_scan(scan, self.store)
-        self.turn(
-            lambda handoff, out: handoff.on_scanned(
-                Scanned(scan.id, pairs), tick(self.now, out, self.wall_ms)
-            )
-        )
-
     def wait(self, us: int = SOON_US) -> None:
-        """Advance time and answer the resulting scans."""
+        """Advance time and run the tasks."""
         self.now = Instant(self.now + us)
         self.turn()
-        for _ in range(1_000):
-            if not self.scans:
-                return
-            self.scan()
-        raise AssertionError("one scan after another, and no end")
 
     def up(self, node: NodeNumber) -> None:
-        self.turn(lambda handoff, out: handoff.on_up(node, tick()))
+        self.turn(lambda: self.handoff.on_up(node))
 
     def down(self, node: NodeNumber) -> None:
-        self.turn(lambda handoff, out: handoff.on_down(node, tick()))
+        self.turn(lambda: (self.runner.on_down(node), self.handoff.on_down(node)))
+
+    def change_topology(self) -> None:
+        self.turn(lambda: self.handoff.on_topology(frozenset()))
 
     def receive(self, node: NodeNumber, request: int, status: Status = Status.DONE) -> None:
         reply = ReplicaWriteReply(request, status, Encoded(b""))
-        self.turn(lambda handoff, out: handoff.on_write_reply(node, reply, tick()))
+        self.turn(lambda: self.runner.on_response(node, reply))
 
     def receive_read(
         self,
@@ -165,7 +172,7 @@ class Keeper:
     ) -> None:
         data = data if held is None else encode(KEY, held)
         reply = ReplicaReadReply(request, status, Encoded(data), False)
-        self.turn(lambda handoff, out: handoff.on_read_reply(node, reply, tick()))
+        self.turn(lambda: self.runner.on_response(node, reply))
 
     def take_writes(self) -> list[tuple[NodeNumber, ReplicaWrite]]:
         taken, self.writes = self.writes, []
@@ -192,7 +199,7 @@ def delivering(**limits: int) -> tuple[Keeper, ReplicaWrite]:
 def test_handoff_is_idle_without_hints() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.wait()
-    assert (keeper.handoff.next_wake(), keeper.scans, keeper.writes) == (None, [], [])
+    assert (keeper.next_wake(), keeper.scans, keeper.writes) == (None, 0, [])
 
 
 def test_hint_for_a_reachable_replica_is_sent_as_a_handoff_write() -> None:
@@ -212,15 +219,16 @@ def test_hints_for_a_down_replica_are_not_scanned() -> None:
     keeper = Keeper(up=(1, 3))
     keeper.keep()
     keeper.wait()
+    assert keeper.scans == 1, "one pass looks for keys that have moved"
     keeper.wait(TIMEOUT_US)
-    assert (keeper.scans, keeper.writes) == ([], [])
+    assert (keeper.scans, keeper.writes) == (1, [])
 
 
 def test_delivery_starts_without_backoff_when_the_replica_returns() -> None:
     keeper = Keeper()
     keeper.keep()
     keeper.wait()
-    wakes_at = keeper.handoff.next_wake()
+    wakes_at = keeper.next_wake()
     keeper.now = Instant(keeper.now + SOON_US)
     assert wakes_at is not None
     assert keeper.now < wakes_at
@@ -251,7 +259,7 @@ def test_hint_of_a_dropped_keyspace_is_sent_to_any_reachable_replica() -> None:
     keeper = Keeper(up=(1, 3))
     keeper.dropped = True
     keeper.keep()
-    keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
+    keeper.change_topology()
     keeper.wait()
     [(node, write)] = keeper.take_writes()
     assert node == 1
@@ -262,26 +270,23 @@ def test_hint_of_a_dropped_keyspace_is_sent_to_any_reachable_replica() -> None:
 # ---- what is sent -------------------------------------------------------------------------------
 
 
-def test_hint_is_sent_in_its_current_state_not_as_it_was_scanned() -> None:
+def test_hint_is_sent_with_a_write_that_it_has_received_in_the_same_turn() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep()
-    keeper.now = Instant(keeper.now + SOON_US)
-    keeper.turn()
-    as_scanned = list(keeper.store.items())
-    keeper.keep(state=NEWER)
-    keeper.scan(as_scanned)
+
+    def update() -> None:
+        keeper.hints.begin(keeper.store, frozenset(), keeper.batch, keeper.wall_ms)
+        keeper.hints.keep(AWAY, KEY, NEWER, w=2)
+
+    keeper.turn(update)
     assert decode(KEY, keeper.sent().record).versions == NEWER.versions
 
 
-def test_hint_deleted_since_the_scan_is_not_sent() -> None:
-    keeper = Keeper(up=(1, 2, 3))
-    keeper.keep()
-    keeper.now = Instant(keeper.now + SOON_US)
-    keeper.turn()
-    as_scanned = list(keeper.store.items())
-    keeper.store.clear()
-    keeper.scan(as_scanned)
-    assert keeper.writes == []
+def test_hint_that_is_deleted_in_the_turn_of_a_scan_is_not_sent_again() -> None:
+    keeper, write = delivering()
+    keeper.now = Instant(keeper.now + SECOND_US)
+    keeper.receive(AWAY, write.id)
+    assert (keeper.store, keeper.writes) == ({}, [])
 
 
 def test_hint_in_flight_is_not_resent_by_the_next_scan() -> None:
@@ -303,29 +308,36 @@ def test_updated_hint_is_sent_while_its_older_state_is_in_flight() -> None:
     assert keeper.store == {}
 
 
-@pytest.mark.parametrize("pairs", [None, []], ids=["unreadable", "empty"])
-def test_hint_scan_pauses_and_restarts_after_an_empty_or_unreadable_slice(
-    pairs: list[tuple[bytes, bytes]] | None,
-) -> None:
-    keeper = Keeper(up=(1, 2, 3))
-    keeper.keep()
-    keeper.now = Instant(keeper.now + SOON_US)
-    keeper.turn()
-    keeper.scan(pairs)
-    assert keeper.scans == []
-    assert keeper.handoff.next_wake() == keeper.now + SECOND_US
+def test_next_pass_begins_a_second_after_the_end_of_a_pass() -> None:
+    keeper, _ = delivering()
+    assert (keeper.scans, keeper.next_wake()) == (1, keeper.now + SECOND_US)
     keeper.wait(SECOND_US)
-    assert keeper.sent().key == KEY
+    assert keeper.scans == 2
 
 
-def test_unrequested_scan_result_is_ignored() -> None:
-    keeper = Keeper(up=(1, 2, 3))
+def postponed(keeper: Keeper) -> Keeper:
+    """Scan one hint in a turn that has no time left to send the hint's requests."""
     keeper.keep()
-    pairs = list(keeper.store.items())
-    keeper.turn(
-        lambda handoff, out: handoff.on_scanned(Scanned(77, pairs), tick(keeper.now, out, WALL_MS))
-    )
-    assert keeper.writes == []
+    filler = {hint_key(9, b"%d" % number): b"" for number in range(TURN_PAIRS - 40)}
+    keeper.store |= filler
+    bounds = hint_key(9, b""), hint_key(10, b"")
+    keeper.one_turn(lambda: keeper.runner.store.scan(Family.HINTS, *bounds, TURN_PAIRS))
+    return keeper
+
+
+def test_postponed_delivery_does_not_wait_for_a_replica_that_has_gone_down() -> None:
+    keeper = postponed(Keeper(up=(1, 2, 3)))
+    assert (keeper.handoff.in_flight, keeper.writes) == (1, [])
+    keeper.down(AWAY)
+    assert (keeper.handoff.in_flight, keeper.writes) == (0, [])
+
+
+def test_postponed_expiry_check_is_skipped_if_the_key_has_begun_to_move() -> None:
+    keeper = postponed(Keeper(up=(1, 3), age_ms=4 * HOUR_MS))
+    assert (keeper.handoff.in_flight, keeper.reads) == (1, [])
+    keeper.moving = True
+    keeper.turn()
+    assert (keeper.handoff.in_flight, keeper.reads) == (0, [])
 
 
 # ---- deleting hints ------------------------------------------------------------------------------
@@ -337,7 +349,9 @@ def test_hint_is_deleted_only_after_the_replica_acknowledges_it() -> None:
     keeper.receive(AWAY, write.id)
     assert keeper.store == {}
     assert keeper.hints.ledgers[AWAY].delivered == 1
-    assert (keeper.handoff.in_flight, keeper.handoff.next_wake()) == (0, None)
+    assert keeper.handoff.in_flight == 0
+    keeper.wait(SECOND_US)
+    assert (keeper.scans, keeper.next_wake()) == (1, None)
 
 
 @pytest.mark.parametrize("status", [each for each in Status if each is not Status.DONE])
@@ -352,7 +366,7 @@ def test_refused_hint_is_kept_and_resent_after_a_backoff(status: Status) -> None
 
 def test_hint_with_a_lost_acknowledgement_is_resent_with_a_new_request_id() -> None:
     keeper, write = delivering()
-    assert keeper.handoff.next_wake() is not None
+    assert keeper.next_wake() is not None
     keeper.wait(TIMEOUT_US - 1)
     assert keeper.writes == []
     keeper.wait(1)
@@ -411,7 +425,7 @@ def test_topology_change_redirects_hints_of_a_down_node_to_the_current_replicas(
     keeper.wait()
     assert keeper.take_writes() == []
     keeper.owners = (1, 3, 4)
-    keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
+    keeper.change_topology()
     keeper.wait()
     assert [node for node, _ in keeper.take_writes()] == [1, 3, 4]
 
@@ -424,7 +438,7 @@ def test_hints_for_a_former_replica_wait_until_all_current_replicas_are_reachabl
     keeper.keep()
     keeper.owners = (1, 3, 4)
     if not is_restarted:
-        keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
+        keeper.change_topology()
     for _ in range(3):
         keeper.wait()
     assert keeper.take_writes() == []
@@ -437,7 +451,7 @@ def test_fallback_that_becomes_a_replica_delivers_the_hint_to_itself_too() -> No
     keeper = Keeper(up=(1, 3))
     keeper.keep()
     keeper.owners = (1, 3, ME)
-    keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
+    keeper.change_topology()
     keeper.wait()
     assert [node for node, _ in keeper.take_writes()] == [1, 3, ME]
 
@@ -464,7 +478,7 @@ def test_duplicate_acknowledgement_does_not_count_for_another_target() -> None:
 def test_acknowledgement_is_discarded_when_its_sender_goes_down() -> None:
     keeper, writes = rerouted()
     keeper.receive(1, writes[1].id)
-    keeper.turn(lambda handoff, out: handoff.on_down(1, tick()))
+    keeper.down(1)
     for node in (3, 4):
         keeper.receive(node, writes[node].id)
     assert keeper.store
@@ -534,6 +548,25 @@ def test_under_client_load_delivery_pauses_three_times_as_long_as_a_slice_took(
     assert keeper.writes != []
 
 
+def test_under_client_load_delivery_pauses_even_if_the_next_turn_has_the_acknowledgement() -> None:
+    keeper = Keeper(up=(1, 2, 3), hint_window=4)
+    keeper.is_busy = True
+    keeper.keep(3)
+    keeper.one_turn()
+    keeper.now = Instant(keeper.now + 40_000)
+    keeper.receive(AWAY, keeper.sent().id)
+    assert (keeper.writes, keeper.next_wake()) == ([], keeper.now + 3 * 40_000)
+
+
+def test_frequent_topology_changes_do_not_use_up_the_rate_limit() -> None:
+    keeper = Keeper(up=(1, 2, 3), hint_rate=1)
+    keeper.keep()
+    for _ in range(10):
+        keeper.change_topology()
+        keeper.wait()
+    assert keeper.sent().key == KEY
+
+
 def test_pause_after_a_slow_slice_is_capped_at_one_second() -> None:
     keeper = Keeper(up=(1, 2, 3), hint_window=16)
     keeper.is_busy = True
@@ -569,19 +602,20 @@ def test_handoff_does_not_poll_while_waiting_for_replies(is_busy: bool) -> None:
     keeper.keep(100)
     keeper.wait()
     assert keeper.handoff.in_flight > 0
-    assert keeper.handoff.next_wake() == keeper.now + TIMEOUT_US
+    assert keeper.next_wake() == keeper.now + TIMEOUT_US
 
 
 def test_low_hint_rate_does_not_cause_busy_polling() -> None:
     keeper = Keeper(up=(1, 2, 3), hint_rate=1)
     keeper.is_busy = True
     keeper.keep(3)
+    keeper.turn()
     keeper.wait(2 * SECOND_US)
     ((node, write),) = keeper.take_writes()
     keeper.receive(node, write.id)
     woken = 0
-    while not keeper.scans:
-        wakes_at = keeper.handoff.next_wake()
+    while not keeper.writes:
+        wakes_at = keeper.next_wake()
         assert wakes_at is not None
         keeper.now, woken = wakes_at, woken + 1
         keeper.turn()
@@ -642,6 +676,19 @@ def test_hint_is_checked_as_soon_as_it_expires() -> None:
     assert [node for node, _ in keeper.reads] == [1, 3]
 
 
+def test_expiry_is_noticed_promptly_if_the_replica_went_down_during_a_pass() -> None:
+    keeper = Keeper(up=(1, 2, 3), hint_window=1, hint_age_ms=5_000)
+    keeper.keep(3)
+    keeper.wait()
+    for _ in range(3):  # The first pass also looks for keys that have moved.
+        keeper.receive(AWAY, keeper.sent().id, Status.REFUSED_LOAD)
+    keeper.wait(SECOND_US)
+    keeper.down(AWAY)
+    keeper.wall_ms += 7_000
+    keeper.wait(SECOND_US)
+    assert [node for node, _ in keeper.reads] == [1, 3]
+
+
 def test_expired_hint_is_dropped_only_once_w_replicas_cover_it() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
@@ -686,7 +733,7 @@ def test_replica_that_goes_down_no_longer_counts_as_covering_an_expired_hint() -
     keeper = aged()
     request = keeper.reads[0][1].id
     keeper.receive_read(1, request, STATE)
-    keeper.turn(lambda handoff, out: handoff.on_down(1, tick()))
+    keeper.down(1)
     keeper.receive_read(3, request, STATE)
     assert keeper.store
 
@@ -759,8 +806,8 @@ def test_minute_without_responses_causes_few_wakeups(
     keeper = Keeper(up=up, age_ms=age_ms)
     keeper.keep(3)
     turns, ends = 0, NOW + 60 * SECOND_US
-    while (wakes_at := keeper.handoff.next_wake()) is not None and wakes_at < ends:
-        keeper.wait(wakes_at - keeper.now)
+    while (wakes_at := keeper.next_wake()) is not None and wakes_at < ends:
+        keeper.wait(max(0, wakes_at - keeper.now))
         turns += 1
         assert turns < 90
     assert turns > 0
@@ -768,7 +815,7 @@ def test_minute_without_responses_causes_few_wakeups(
 
 events = st.lists(
     st.tuples(
-        st.sampled_from(["up", "down", "keep", "ack", "refuse", "scan", "wait", "wait", "long"]),
+        st.sampled_from(["up", "down", "keep", "ack", "refuse", "move", "wait", "wait", "long"]),
         st.integers(1, 4),
         st.booleans(),
     ),
@@ -781,15 +828,13 @@ def test_next_wakeup_is_never_in_the_past(
     history: list[tuple[str, NodeNumber, bool]],
 ) -> None:
     keeper = Keeper(hint_window=4, hint_age_ms=20_000)
+    keeper.turn()
     for what, node, is_busy in history:
         keeper.is_busy = is_busy
         step(keeper, what, node)
-        wakes_at = keeper.handoff.next_wake()
+        wakes_at = keeper.next_wake()
         assert wakes_at is None or wakes_at > keeper.now
-        if keeper.hints.pending:
-            assert wakes_at is not None or keeper.scans
-        else:
-            assert wakes_at is None
+        assert wakes_at is not None or not keeper.hints.pending
 
 
 @given(events)
@@ -797,19 +842,18 @@ def test_all_hints_are_delivered_after_any_history_once_replicas_respond(
     history: list[tuple[str, NodeNumber, bool]],
 ) -> None:
     keeper = Keeper(hint_window=4, hint_age_ms=20_000)
+    keeper.turn()
     for what, node, is_busy in history:
         keeper.is_busy = is_busy
         step(keeper, what, node)
     for node in (1, 2, 3, 4):
         keeper.up(node)
     for _ in range(40):
-        while keeper.scans:
-            keeper.scan()
         keeper.wait(SECOND_US)
         for node, write in keeper.take_writes():
             keeper.receive(node, write.id)
     assert (keeper.store, keeper.handoff.in_flight) == ({}, 0)
-    assert keeper.handoff.next_wake() is None
+    assert keeper.next_wake() is None
 
 
 def step(keeper: Keeper, what: str, node: NodeNumber) -> None:
@@ -821,12 +865,13 @@ def step(keeper: Keeper, what: str, node: NodeNumber) -> None:
             keeper.down(node)
         case "keep":
             keeper.keep(owner=node)
+            keeper.turn()
         case "ack" | "refuse" if keeper.writes:
             status = Status.DONE if what == "ack" else Status.REFUSED_LOAD
             sender, write = keeper.writes.pop(0)
             keeper.receive(sender, write.id, status)
-        case "scan" if keeper.scans:
-            keeper.scan()
+        case "move":
+            keeper.change_topology()
         case "wait" | "long":
             keeper.now = Instant(keeper.now + (SOON_US if what == "wait" else TIMEOUT_US))
             keeper.wall_ms += 0 if what == "wait" else 10_000
@@ -843,9 +888,8 @@ def test_hurry_resumes_a_paused_hint_scan() -> None:
     keeper.wait()  # The scan reaches the end of the range and pauses.
     sent = len(keeper.writes)
     keeper.turn()
-    assert keeper.scans == []
-    keeper.turn(lambda handoff, out: handoff.hurry())
-    keeper.scan()
+    assert len(keeper.writes) == sent
+    keeper.turn(keeper.handoff.hurry)
     assert len(keeper.writes) == sent + 1
 
 
@@ -853,8 +897,30 @@ def test_hurry_does_not_scan_hints_of_a_down_replica() -> None:
     keeper = Keeper(age_ms=4 * HOUR_MS)
     keeper.keep()
     keeper.wait()
-    keeper.turn(lambda handoff, out: handoff.hurry())
-    assert keeper.scans == []
+    scans = keeper.scans
+    keeper.turn(keeper.handoff.hurry)
+    assert keeper.scans == scans
+
+
+def test_hurry_ends_the_pause_after_a_batch_under_client_load() -> None:
+    keeper = Keeper(up=(1, 2, 3), hint_window=4)
+    keeper.is_busy = True
+    keeper.keep(3)
+    keeper.wait()
+    keeper.wait(SECOND_US)
+    keeper.receive(AWAY, keeper.sent().id)
+    assert keeper.writes == []
+    keeper.turn(keeper.handoff.hurry)
+    assert len(keeper.writes) == 1
+
+
+def test_hurry_does_not_exceed_the_rate_limit() -> None:
+    keeper = Keeper(up=(1, 2, 3), hint_rate=100)
+    keeper.keep(100)
+    keeper.wait()
+    for _ in range(3):
+        keeper.turn(keeper.handoff.hurry)
+    assert len(keeper.writes) == 400 // 20
 
 
 def test_deliveries_to_other_replicas_continue_when_one_goes_down() -> None:
