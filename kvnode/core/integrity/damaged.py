@@ -21,22 +21,10 @@ from kvnode.core.integrity.recovery import Recovered, RecoveryRule, recovered
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner, TaskGroup
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Ask,
-    Fetch,
-    Responses,
-    Sleep,
-    Steps,
-)
+from kvnode.core.jobs.steps import Ask, Fetch, Responses, Sleep, Steps
 from kvnode.core.jobs.window import Window
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.messages import (
-    Instant,
-    NodeNumber,
-    ReplicaRead,
-    ReplicaWrite,
-    WriteKind,
-)
+from kvnode.core.messages import Instant, NodeNumber, ReplicaRead, ReplicaWrite, WriteKind
 from kvnode.core.replica.record_store import UnreadableRecord
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica
 from kvnode.core.ring.counting import sources_to_catch_up
@@ -45,8 +33,10 @@ TIMEOUT_US = 2_000_000
 """How long to wait for the owners' responses, in microseconds."""
 REST_US = 5_000_000
 """Microseconds to wait before the owners are queried again for the same key."""
-_WINDOW = 16
-"""The most keys whose records are being requested at the same time."""
+_RECOVERY_WINDOW = 16
+"""The most damaged keys whose records are being requested at the same time."""
+_DISPUTE_WINDOW = 8
+"""The most disputed keys whose records are being requested at the same time."""
 
 
 class Integrity(Service):
@@ -58,7 +48,8 @@ class Integrity(Service):
     def __init__(self, runner: Runner, replica: Replica) -> None:
         super().__init__(runner)
         self._replica = replica
-        self._window = Window(lambda: _WINDOW)
+        self._recoveries = Window(lambda: _RECOVERY_WINDOW)
+        self._disputes = Window(lambda: _DISPUTE_WINDOW)
         self.damaged: TaskGroup[StorageKey] = self.new_group()
         self.disputed: TaskGroup[StorageKey] = self.new_group()
         self.recovered = self.settled = 0
@@ -88,28 +79,40 @@ class Integrity(Service):
 
     def _recover(self, key: StorageKey) -> Steps[None]:
         is_retry = False
-        while (rule := self._rule_of(key)) is not None:
-            decide = partial(recovered, key, rule, is_retry=is_retry)
-            if found := decide((yield from self._window.run(self._read(key, rule.others, decide)))):
-                yield Fetch([key])
-                self._replace(key, found)
-                return
+        while not (yield from self._recoveries.run(self._try_recovery(key, is_retry=is_retry))):
             is_retry = True
             yield Sleep(self.now + REST_US)
 
+    def _try_recovery(self, key: StorageKey, *, is_retry: bool) -> Steps[bool]:
+        """Replace a record from its current owners. Return False if that must be tried again."""
+        rule = self._rule_of(key)
+        if rule is None or not rule.others:
+            return True
+        decide = partial(recovered, key, rule, is_retry=is_retry)
+        if (found := decide((yield from self._read(key, rule.others, decide)))) is None:
+            return False
+        yield Fetch([key])
+        self._replace(key, found)
+        return True
+
     def _resolve(self, key: StorageKey) -> Steps[None]:
-        while owners := self._owners_of(key):
-            held = records_in(key, (yield from self._window.run(self._read(key, owners))))
-            if len(held) == len(owners):
-                deadline = Instant(self.now + TIMEOUT_US)
-                writes = {
-                    node: ReplicaWrite(0, key, record, deadline, WriteKind.OVERRULE, 0)
-                    for node, record in corrections(key, held).items()
-                }
-                self.settled += bool(writes)
-                yield Ask(writes, TIMEOUT_US)
-                return
+        while not (yield from self._disputes.run(self._try_resolution(key))):
             yield Sleep(self.now + REST_US)
+
+    def _try_resolution(self, key: StorageKey) -> Steps[bool]:
+        """Overrule the minority of a key's owners. Return False if that must be tried again."""
+        owners = self._owners_of(key)
+        held = records_in(key, (yield from self._read(key, owners)))
+        if len(held) < len(owners):
+            return False
+        deadline = Instant(self.now + TIMEOUT_US)
+        writes = {
+            node: ReplicaWrite(0, key, record, deadline, WriteKind.OVERRULE, 0)
+            for node, record in corrections(key, held).items()
+        }
+        self.settled += bool(writes)
+        yield Ask(writes, TIMEOUT_US)
+        return True
 
     def _read(
         self,

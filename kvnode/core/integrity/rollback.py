@@ -34,22 +34,9 @@ from kvnode.core.integrity.scrub import SLICE_KEYS_MAX
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Ask,
-    Fetch,
-    Responses,
-    Sleep,
-    Steps,
-    Together,
-    Until,
-)
+from kvnode.core.jobs.steps import Ask, Fetch, Responses, Sleep, Steps, Together, Until
 from kvnode.core.keys import Partition, StorageKey, keyspace_of, partition_bounds
-from kvnode.core.messages import (
-    Instant,
-    NodeNumber,
-    ReplicaRead,
-    Status,
-)
+from kvnode.core.messages import Instant, NodeNumber, ReplicaRead, Status
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.context import widen_watermark
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, is_same_state
@@ -72,6 +59,7 @@ def _replacement(key: StorageKey, data: bytes, replies: Responses) -> Record | N
 
 
 def _is_crdt(key: StorageKey, data: bytes) -> bool:
+    """Return whether a record is valid and has a CRDT version."""
     try:
         verify(key, data)
     except DamagedRecord:

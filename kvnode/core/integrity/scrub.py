@@ -66,8 +66,10 @@ class Scrub(Service):
 
     def run(self) -> Steps[None]:
         """Read all column families, the records first, again and again."""
+        if not self._per_s:
+            return
         yield Sleep(self.now + FIRST_US)
-        while self._per_s:
+        while True:
             began = self.now
             for family in _FAMILIES:
                 yield from self._read(family)

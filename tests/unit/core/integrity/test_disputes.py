@@ -5,69 +5,31 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import DISPUTED_KEYS_MAX
-from kvnode.core.integrity.disputes import Disputes
-from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US
-from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import (
-    Instant,
-    NodeNumber,
-    Outbox,
-    PeerMessage,
-    ReplicaRead,
-    ReplicaReadReply,
-    ReplicaWrite,
-    Status,
-    WriteKind,
-)
-from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.integrity.damaged import REST_US, TIMEOUT_US
+from kvnode.core.messages import Status, WriteKind
+from kvnode.core.versions.dvvset import EMPTY
 from kvnode.core.versions.payloads import majority_payloads, with_payloads
-from kvnode.core.versions.record import Encoded, decode, encode
-from tests.support.core.services import TAG, new_ids
-from tests.unit.core.builders import KEY, NOW, context, dot, record, version
+from kvnode.core.versions.record import decode
+from tests.unit.core.builders import KEY, context, dot, owned_by, record, topology, version
+from tests.unit.core.integrity.builders import ScriptedPeers, many_keys
 
 RIGHT, WRONG, THIRD = version("a1", b"right"), version("a1", b"wrong"), version("a1", b"third")
 GREATER = max(RIGHT, WRONG)
 
 
-class Rig:
-    """Node 1's disputes over keys that nodes 1, 2 and 3 replicate."""
+class Rig(ScriptedPeers):
+    """Node 1's disputes."""
 
-    def __init__(self, owners: tuple[NodeNumber, ...] = (1, 2, 3)) -> None:
-        self.disputes = Disputes(lambda _: owners, new_ids())
-        self.now = NOW
+    def notice(self, key=KEY) -> None:
+        self.integrity.on_found((), [key])
 
-    def notice(self, key: StorageKey = KEY) -> None:
-        self.disputes.on_dispute(key, self.now)
-
-    def time(self, later_us: int = 0) -> list[tuple[NodeNumber, PeerMessage]]:
-        self.now = Instant(self.now + later_us)
-        out = Outbox()
-        self.disputes.on_time(self.now, out)
-        return _sent(out)
-
-    def answer(
-        self,
-        node: NodeNumber,
-        state: Record,
-        *,
-        status: Status = Status.DONE,
-        number: int = 1,
-    ) -> dict[NodeNumber, Record]:
+    def answer(self, *arguments, **options):
         """Deliver a replica's response, and return the record sent to each overruled replica."""
-        data = Encoded(b"") if state == EMPTY else encode(KEY, state)
-        out = Outbox()
-        reply = ReplicaReadReply(TAG | number, status, data, False)
-        self.disputes.on_read_reply(node, reply, self.now, out)
-        overruled = {}
-        for node, message in _sent(out):
-            assert isinstance(message, ReplicaWrite)
-            assert message.kind is WriteKind.OVERRULE
-            overruled[node] = decode(message.key, message.record)
-        return overruled
-
-
-def _sent(out: Outbox) -> list[tuple[NodeNumber, PeerMessage]]:
-    return [(node, message) for node, queue in out.peers.items() for message in queue]
+        before = len(self.cluster.sent)
+        super().answer(*arguments, **options)
+        sent = self.cluster.sent[before:]
+        assert all(each.kind is WriteKind.OVERRULE for _, _, each in sent)
+        return {node: decode(each.key, each.record) for _, node, each in sent}
 
 
 # ---- which payload wins --------------------------------------------------------------------------
@@ -99,28 +61,27 @@ def test_dispute_reads_every_replica_once_including_the_local_one() -> None:
     rig = Rig()
     rig.notice()
     rig.notice()
-    sent = rig.time()
-    assert [node for node, _ in sent] == [1, 2, 3]
-    assert all(isinstance(each, ReplicaRead) for _, each in sent)
+    sent = rig.run()
+    assert sorted(node for node, _ in sent) == [1, 2, 3]
     rig.notice()
-    assert rig.time() == []
+    assert rig.run() == []
 
 
 def test_replica_with_the_minority_payload_is_overruled_after_all_respond() -> None:
     rig = Rig()
     rig.notice()
-    rig.time()
+    rig.run()
     assert rig.answer(1, record(WRONG)) == {}
     assert rig.answer(2, record(RIGHT)) == {}
     assert rig.answer(3, record(RIGHT)) == {1: record(RIGHT)}
-    assert (rig.disputes.open, rig.disputes.settled) == (0, 1)
-    assert rig.disputes.next_wake() is None
+    assert rig.run(TIMEOUT_US + REST_US) == []
+    assert (len(rig.integrity.disputed), rig.integrity.settled) == (0, 1)
 
 
 def test_overruling_write_also_merges_other_differences() -> None:
     rig = Rig()
     rig.notice()
-    rig.time()
+    rig.run()
     beside = version("b1")
     rig.answer(1, record(RIGHT))
     rig.answer(2, record(RIGHT, beside))
@@ -131,7 +92,7 @@ def test_overruling_write_also_merges_other_differences() -> None:
 def test_disputed_version_superseded_on_one_replica_stays_superseded() -> None:
     rig = Rig()
     rig.notice()
-    rig.time()
+    rig.run()
     newer = record(version("b1"), seen=context("a1", "b1"))
     rig.answer(1, record(WRONG))
     rig.answer(2, record(RIGHT))
@@ -141,21 +102,21 @@ def test_disputed_version_superseded_on_one_replica_stays_superseded() -> None:
 def test_dispute_is_retried_until_every_replica_responds() -> None:
     rig = Rig()
     rig.notice()
-    rig.time()
+    rig.run()
     rig.answer(1, record(WRONG))
     rig.answer(2, record(RIGHT))
     assert rig.answer(3, EMPTY, status=Status.ABSTAINED) == {}
-    assert rig.time(TIMEOUT_US) == []
-    assert len(rig.time(REST_US)) == 3
+    assert rig.run(REST_US - 1) == []
+    assert len(rig.run(1)) == 3
     for node in (1, 2):
-        assert rig.answer(node, record(WRONG), number=2) == {}
-    assert rig.answer(3, record(RIGHT), number=2) == {3: record(WRONG)}
+        assert rig.answer(node, record(WRONG)) == {}
+    assert rig.answer(3, record(RIGHT)) == {3: record(WRONG)}
 
 
 def test_unproven_replicas_count_in_a_dispute() -> None:
     rig = Rig()
     rig.notice()
-    rig.time()
+    rig.run()
     rig.answer(1, record(WRONG), status=Status.UNPROVEN)
     rig.answer(2, record(WRONG), status=Status.UNPROVEN)
     assert rig.answer(3, record(RIGHT)) == {3: record(WRONG)}
@@ -164,26 +125,32 @@ def test_unproven_replicas_count_in_a_dispute() -> None:
 def test_dispute_that_has_disappeared_overrules_no_replica() -> None:
     rig = Rig()
     rig.notice()
-    rig.time()
+    rig.run()
     for node in (1, 2, 3):
         assert rig.answer(node, record(RIGHT)) == {}
-    assert (rig.disputes.open, rig.disputes.settled) == (0, 0)
+    assert (len(rig.integrity.disputed), rig.integrity.settled) == (0, 0)
 
 
 def test_responses_of_non_replicas_and_disputes_over_foreign_keys_are_ignored() -> None:
     rig = Rig()
     rig.notice()
-    rig.time()
+    rig.run()
     assert rig.answer(9, record(WRONG)) == {}
-    foreign = Rig(())
-    foreign.notice()
-    assert foreign.time() == []
-    assert foreign.disputes.open == 0
+    foreign = Rig(5)
+    foreign.notice(owned_by(topology(5), 1, is_owner=False))
+    assert foreign.run() == []
+    assert len(foreign.integrity.disputed) == 0
 
 
 def test_tracked_and_concurrent_disputes_are_bounded() -> None:
     rig = Rig()
-    for number in range(DISPUTED_KEYS_MAX + 5):
-        rig.notice(encode_key("default", b"%d" % number))
-    assert rig.disputes.open == DISPUTED_KEYS_MAX
-    assert len(rig.time()) == 3 * 8
+    for key in many_keys(DISPUTED_KEYS_MAX + 5):
+        rig.notice(key)
+    assert len(rig.integrity.disputed) == DISPUTED_KEYS_MAX
+    assert len(rig.run()) == 3 * 8
+
+
+def test_damaged_records_do_not_delay_a_dispute() -> None:
+    rig = Rig()
+    rig.integrity.on_found(many_keys(100), [KEY])
+    assert sorted(node for node, read in rig.run() if read.key == KEY) == [1, 2, 3]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import pytest
 
 from kvnode.core.batch import Family
@@ -12,50 +14,57 @@ from kvnode.core.integrity.scrub import (
     SLICE_KEYS_MAX,
     Scrub,
 )
+from kvnode.core.jobs.steps import NEVER
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import Instant, Outbox, Scan
+from kvnode.core.local_store import LocalStore
+from kvnode.core.messages import Instant
 from kvnode.core.versions.record import encode
-from tests.support.core.services import new_ids
-from tests.support.fakes.spaces import answer_scan
+from tests.support.core.services import TaskRig
 from tests.unit.core.builders import NOW, record, version
 
 PER_S = 100_000
 
 
-class Walk:
-    """A scrub with its own clock, over records that a test may modify."""
+class Scan(NamedTuple):
+    family: Family
+    start: bytes
+    end: bytes | None
+    limit: int
+
+
+class Walk(TaskRig):
+    """A scrub over records that a test may modify."""
 
     def __init__(self, count: int, *, size: int = 100, per_s: int = PER_S) -> None:
+        super().__init__()
         self.found: list[StorageKey] = []
         self.valid: list[tuple[StorageKey, bytes]] = []
         self.scans: list[tuple[Instant, Scan, int]] = []
-        """The time, the request and the bytes returned of each scan."""
-        self.records = dict(sorted(_record(number, size) for number in range(count)))
-        self.now = NOW
-        self.scrub = Scrub(lambda key, _: self.found.append(key), new_ids(), bytes_per_s=per_s)
-        self.scrub.on_time(NOW, Outbox())
+        """The time, the arguments and the bytes returned of each scan."""
+        self.records = self.spaces.families[Family.RECORDS]
+        self.records.update(_record(number, size) for number in range(count))
+        self.runner.store = LocalStore(self._scan, lambda: self.batch)
+        self.scrub = Scrub(self.runner, lambda key, _: self.found.append(key), bytes_per_s=per_s)
+        self.scrub.restart()
+        self.run()
 
-    def ask(self) -> Scan | None:
-        """Advance to the next wakeup and return the scan requested, if any."""
-        due = self.scrub.next_wake()
-        assert due is not None
-        self.now = max(self.now, due)
-        out = Outbox()
-        self.scrub.on_time(self.now, out)
-        return out.scans[0] if out.scans else None
+    def _scan(self, *arguments, **options):
+        pairs = self.spaces.page(*arguments, **options)
+        self.scans.append((self.now, Scan(*arguments), sum(len(k) + len(v) for k, v in pairs)))
+        return pairs
 
-    def answer(self, scan: Scan) -> int:
-        page = answer_scan(scan, self.records if scan.family is Family.RECORDS else {})
-        out = Outbox()
-        self.scrub.on_scanned(scan.id, page, self.now, out)
+    def turn(self, *events):
+        out = super().turn(*events)
         self.valid += out.scrubbed
-        return sum(len(key) + len(data) for key, data in page)
+        return out
+
+    def step(self) -> None:
+        """Advance to the next wakeup."""
+        self.advance(self.runner.due_at - self.now)
 
     def walk(self, passes: int = 1) -> None:
         while self.scrub.passes < passes:
-            scan = self.ask()
-            assert scan is not None
-            self.scans.append((self.now, scan, self.answer(scan)))
+            self.step()
 
     def spoil(self, at: int) -> StorageKey:
         key = list(self.records)[at]
@@ -94,9 +103,9 @@ def test_record_stored_under_the_wrong_key_is_reported_as_damaged() -> None:
 
 def test_scrub_starts_after_a_delay_with_the_records_family() -> None:
     walk = Walk(1)
-    scan = walk.ask()
-    assert walk.now == NOW + FIRST_US
-    assert scan is not None
+    walk.step()
+    ((when, scan, _),) = walk.scans
+    assert when == NOW + FIRST_US
     assert (scan.family, scan.start, scan.end) == (Family.RECORDS, b"", None)
 
 
@@ -113,31 +122,12 @@ def test_scrub_respects_its_rate_and_uses_small_slices(size: int) -> None:
     assert all(read < 2 * SLICE_BYTES for _, _, read in walk.scans[1:])
 
 
-def test_one_slice_is_in_flight_at_a_time_and_a_lost_one_is_requested_again() -> None:
-    walk = Walk(100)
-    first = walk.ask()
-    assert first is not None
-    out = Outbox()
-    walk.scrub.on_time(Instant(walk.now + 5_000_000), out)
-    assert out.scans == []
-    second = walk.ask()
-    assert second is not None
-    assert (second.start, second.limit) == (first.start, first.limit)
-    walk.answer(first)
-    assert walk.scrub.verified == 0, "of an earlier attempt"
-    walk.answer(second)
-    assert walk.scrub.verified == second.limit
-
-
-def test_unreadable_slice_is_retried_and_does_not_end_the_pass() -> None:
-    walk = Walk(100)
-    scan = walk.ask()
-    assert scan is not None
-    walk.scrub.on_scanned(scan.id, None, walk.now, Outbox())
-    assert walk.scrub.passes == 0
-    again = walk.ask()
-    assert again is not None
-    assert again.start == scan.start
+@pytest.mark.parametrize("has_disk_space", [True, False])
+def test_scrub_runs_on_a_full_disk_but_passes_no_records_on(has_disk_space: bool) -> None:
+    walk, passed = Walk(5), []
+    walk.flags["has_disk_space"], walk.scrub.on_scrubbed = has_disk_space, passed.extend
+    walk.walk()
+    assert (walk.scrub.verified, len(passed)) == (5, 5 * has_disk_space)
 
 
 @pytest.mark.parametrize("count", [0, 40, 16])
@@ -163,17 +153,11 @@ def is_first(scan: Scan) -> bool:
 
 def test_all_column_families_are_read_but_only_records_are_verified() -> None:
     walk = Walk(5)
+    walk.spaces.families[Family.HINTS][b"any"] = b"thing"
     walk.walk()
     assert {scan.family for _, scan, _ in walk.scans} == set(Family)
-    assert walk.scrub.verified == 5
-    again = walk.ask()
-    assert again is not None
-    assert is_first(again)
-    walk.answer(again)
-    other = walk.ask()
-    assert other is not None
-    assert other.family is not Family.RECORDS
-    walk.scrub.on_scanned(other.id, [(b"any", b"thing")], walk.now, Outbox())
+    assert (walk.found, walk.scrub.verified) == ([], 5)
+    walk.walk(2)
     assert (walk.found, walk.scrub.verified) == ([], 10)
 
 
@@ -182,9 +166,7 @@ def test_progress_is_the_fraction_of_the_hash_space_scanned() -> None:
     seen = []
     while walk.scrub.passes == 0:
         seen.append(walk.scrub.progress)
-        scan = walk.ask()
-        assert scan is not None
-        walk.answer(scan)
+        walk.step()
     assert seen == sorted(seen)
     assert (seen[0], seen[-1]) == (0, 1)
     assert any(0.3 < each < 0.7 for each in seen)
@@ -192,7 +174,5 @@ def test_progress_is_the_fraction_of_the_hash_space_scanned() -> None:
 
 
 def test_zero_rate_disables_the_scrub() -> None:
-    scrub = Scrub(lambda *_: None, new_ids(), bytes_per_s=0)
-    out = Outbox()
-    scrub.on_time(Instant(NOW + PASS_US), out)
-    assert (out.scans, scrub.next_wake()) == ([], None)
+    walk = Walk(5, per_s=0)
+    assert (walk.scans, walk.runner.due_at) == ([], NEVER)
