@@ -27,11 +27,7 @@ from kvnode.core.constants import LOG_HANDOFF_ENTRIES
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner, TaskGroup
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Ask,
-    Sleep,
-    Steps,
-)
+from kvnode.core.jobs.steps import Ask, Sleep, Steps
 from kvnode.core.keys import Partition, keyspace_of, partition_of_key
 from kvnode.core.local_store import Pair
 from kvnode.core.messages import NodeNumber
@@ -66,7 +62,8 @@ class LogHandoff(Service):
         self._is_leaving = has_left_partitions(replica.topology, replica.number)
         self.keeps_any = self._is_leaving and replica.conflicts.entries > 0
         """Whether this departing node has conflict log entries that it has not handed over yet."""
-        self._receiving: TaskGroup[NodeNumber] = self.new_group()
+        self._receiving: TaskGroup[NodeNumber] = TaskGroup(runner, self.job)
+        """A task for each sender. They also run while the disk is full, to refuse promptly."""
 
     def on_topology(self, changed: Set[Partition]) -> None:
         """Start or stop handing the log over. Costs O(partitions) on a departing member."""
@@ -129,7 +126,8 @@ class LogHandoff(Service):
                     replica.conflicts.add_encoded(replica.batch, (pair,))
             if entries := tuple(each for each in entries if each[0] > known_to):
                 yield Sleep()
-        self.tick.out.send(sender, LoggedResponse(request.id, is_done=not entries), durable=True)
+        is_done = not entries
+        self.tick.out.send(sender, LoggedResponse(request.id, is_done), durable=is_done)
 
 
 def _valid(pairs: Sequence[Pair]) -> Iterator[Pair]:

@@ -30,7 +30,7 @@ Concurrency, rate and memory are bounded. A later scan finds any conflict that w
 from __future__ import annotations
 
 from collections.abc import Callable, Set
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.settlement import Settlement
@@ -38,12 +38,7 @@ from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.runner import Runner, TaskGroup
 from kvnode.core.jobs.service import Service
-from kvnode.core.jobs.steps import (
-    Sleep,
-    Steps,
-    Together,
-    Until,
-)
+from kvnode.core.jobs.steps import Sleep, Steps, Together, Until
 from kvnode.core.keys import (
     Partition,
     StorageKey,
@@ -74,6 +69,7 @@ if `settle_after_ms` is very short.
 _REST_US = 60_000_000
 """Microseconds between checks for expired entries of the conflict log."""
 _BURST_US = 100_000
+"""After an idle period, this many microseconds' worth of the rate limit may be used at once."""
 
 
 class _Agreed(NamedTuple):
@@ -109,7 +105,8 @@ class Settler(Service):
         self._replica = replica
         self._limits = limits
         self._is_healthy = is_healthy
-        self._settling: TaskGroup[StorageKey] = self.new_group()
+        self._settling: TaskGroup[tuple[StorageKey, int]] = self.new_group()
+        """The attempts, by key and pass. A lost message does not delay the next pass's attempt."""
         self._agreed: dict[StorageKey, _Agreed] = {}
         self._rate = RateLimit(_BURST_US)
         self.walks = 0
@@ -124,7 +121,7 @@ class Settler(Service):
 
     def on_down(self, peer: NodeNumber) -> None:
         """Abort the resolution of every conflict whose key has a replica on the peer."""
-        self._settling.cancel(lambda key: peer in self._place(key)[1])
+        self._settling.cancel(lambda attempt: peer in self._place(attempt[0])[1])
 
     def on_topology(self, changed: Set[Partition]) -> None:
         """Discard the state of conflicts in partitions whose owners have changed."""
@@ -133,7 +130,7 @@ class Settler(Service):
         def has_moved(key: StorageKey) -> bool:
             return partition_of_key(key, bits) in changed
 
-        self._settling.cancel(has_moved)
+        self._settling.cancel(lambda attempt: has_moved(attempt[0]))
         self._agreed = {key: agreed for key, agreed in self._agreed.items() if not has_moved(key)}
 
     def run(self) -> Steps[None]:
@@ -147,6 +144,7 @@ class Settler(Service):
         # Two passes for each `settle_after_ms` resolve a conflict soon after that time has passed.
         pace_us = max(_WALK_PACE_US, 500 * self._limits.settle_after_ms)
         while True:
+            yield from self.await_sure_time()
             began = self.now
             yield from self._walk_index()
             yield Sleep(began + pace_us)
@@ -154,8 +152,8 @@ class Settler(Service):
 
     def _walk_index(self) -> Steps[None]:
         """Start an attempt for each conflict that is due, and count the open conflicts."""
-        log, start = self._replica.conflicts, cast("bytes | None", b"")
-        yield from self.await_sure_time()
+        log = self._replica.conflicts
+        start: bytes | None = b""
         self.walks += 1
         changes, count, members = log.changes, 0, 0
         while start is not None:
@@ -164,10 +162,9 @@ class Settler(Service):
             keys = [StorageKey(name) for name, _ in page.pairs if is_storage_key(name)]
             count, members = count + len(page.pairs), members + sum(map(is_member, keys))
             for key in [*filter(self._is_due, keys)]:
-                yield from self._throttle()
                 yield Until(lambda: len(self._settling) < self._limits.settle_window)
-                if key not in self._settling:
-                    self._settling.start(key, self._settle(key))
+                yield from self._throttle()
+                self._settling.start((key, self.walks), self._settle(key))
             start = page.next
         if log.changes == changes:
             # The counts can be wrong after a damaged record has been replaced.
@@ -227,9 +224,9 @@ class Settler(Service):
 
     def _settle(self, key: StorageKey) -> Steps[None]:
         """Remove a key's losing siblings if all owners have agreed for `settle_after_ms`."""
-        replica, (_, owners) = self._replica, self._place(key)
-        if not owners or not all(map(self._is_healthy, owners)):
+        if not self._is_due(key):  # The key may have waited for its attempt since the scan.
             return
+        replica, (_, owners) = self._replica, self._place(key)
         epoch = replica.topology.epoch
         attempt = Settlement(self.runner, key, owners, here=replica.number, epoch=epoch)
         if not (yield from attempt.compare()) or (keyspace := self._place(key)[0]) is None:

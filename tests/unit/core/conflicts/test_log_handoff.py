@@ -98,6 +98,16 @@ def test_log_handoff_waits_for_replicas_with_full_disks() -> None:
     assert keeps_any(cluster)
 
 
+def test_replica_with_an_exhausted_disk_refuses_at_once_and_does_not_slow_the_handoff() -> None:
+    cluster = with_logs({LEAVES: ENTRIES})
+    replica = cluster[OWNERS[0]].replica
+    replica.refuses, replica.has_reserve = Status.REFUSED_FULL, False
+    cluster.hold_sync(OWNERS[0])
+    cluster.advance(1.5 * ANSWER_US / SECOND_US)  # The first attempt may have preceded the links.
+    assert not keeps_any(cluster)
+    assert cluster[OWNERS[0]].conflict_log() == []
+
+
 def test_full_conflict_logs_accept_what_fits_and_do_not_block_the_handoff() -> None:
     cluster = with_logs({LEAVES: ENTRIES}, limits=Limits(conflict_log_bytes=1_000))
     cluster.advance(A_WHILE_S)
@@ -117,7 +127,10 @@ def test_log_is_not_handed_off_if_the_node_stays_or_its_removal_is_cancelled() -
     assert not keeps_any(with_logs({LEAVES: ENTRIES}, DRAINED))
     cluster = with_logs({LEAVES: ENTRIES})
     cluster.install(DRAINED)
-    assert cluster[LEAVES].background.log_handoff.next_wake() is None
+    assert not keeps_any(cluster)
+    sent = len(cluster.messages(KeepLosers))
+    cluster.advance(A_WHILE_S)
+    assert len(cluster.messages(KeepLosers)) == sent
 
 
 def test_leaving_node_refuses_log_entries_from_other_nodes() -> None:

@@ -1,8 +1,10 @@
-"""Tests for the state machine that settles one conflict, one response at a time."""
+"""Tests for the steps that settle one conflict, one response at a time."""
 
 from __future__ import annotations
 
 from typing import Any
+
+import pytest
 
 from kvnode.core.background_messages import (
     Fence,
@@ -10,17 +12,17 @@ from kvnode.core.background_messages import (
     LogLosers,
     Prune,
     PrunedResponse,
-    SettleResponse,
     StateRequest,
     StateResponse,
 )
 from kvnode.core.conflicts.pruning import digest
-from kvnode.core.conflicts.settlement import Settlement, SettlementStage
-from kvnode.core.messages import Outbox, ReplicaWrite, ReplicaWriteReply, Status, WriteKind
+from kvnode.core.conflicts.settlement import Settlement
+from kvnode.core.messages import ReplicaWrite, ReplicaWriteReply, Status, WriteKind
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import decode, encode
 from kvnode.core.versions.resolve import SettlementDecision
-from tests.unit.core.builders import KEY, WALL_MS, at, dots, record, version
+from tests.support.core.services import TaskRig
+from tests.unit.core.builders import KEY, SECOND_US, WALL_MS, dots, record, version
 
 A1, B1 = version("a1", ms=1), version("b1", ms=2)
 BOTH = record(A1, B1, votes=((1, "a1"),))
@@ -29,25 +31,30 @@ OWNERS = (1, 2, 3)
 
 
 class Talk:
-    """Drives a Settlement on node 1 and returns the messages that each step sends."""
+    """Drives a Settlement on node 1 and returns the messages that each step sends.
+
+    The tests see the id 7 in every request, and their responses go to the latest request.
+    """
 
     def __init__(self, state: Record = BOTH) -> None:
-        self.one = Settlement(7, KEY, OWNERS, here=1, epoch=4, gives_up_at=at(0))
-        self.state = state
-        out = Outbox()
-        self.one.start(out)
-        assert out.peers == {1: [StateRequest(7, KEY, 4, b"")]}
+        self.rig, self.state, self.number = TaskRig(), state, 0
+        self.one = Settlement(self.rig.runner, KEY, OWNERS, here=1, epoch=4)
+        self.rig.start(self.one.compare())
+        assert self.take() == [(1, StateRequest(7, KEY, 4, b""))]
 
-    def respond(
-        self, sender: int, response: SettleResponse, *, w: int = 2
-    ) -> list[tuple[int, Any]]:
-        out = Outbox()
-        self.one.on_response(sender, response, w=w, now_ms=WALL_MS, out=out)
-        return sent(out)
+    def take(self) -> list[tuple[int, Any]]:
+        sent, self.rig.sent = self.rig.sent, []
+        self.number = sent[-1][1].id if sent else self.number
+        return [(node, message._replace(id=7)) for node, message in sent]
+
+    def respond(self, sender: int, response: Any, number: int = 0) -> list[tuple[int, Any]]:
+        self.rig.respond(sender, response._replace(id=number or self.number))
+        return self.take()
 
     @property
-    def stage(self) -> SettlementStage:
-        return self.one.stage
+    def result(self) -> bool | None:
+        """The result of `compare` or `prune`, or None while that is waiting."""
+        return self.rig.results.get(None)
 
     def own(self) -> list[tuple[int, Any]]:
         return self.respond(1, StateResponse(7, True, 11, False, encode(KEY, self.state)))
@@ -62,18 +69,13 @@ class Talk:
         self.own()
         self.same(2)
         self.same(3)
-        assert self.one.stage is SettlementStage.AGREED
+        assert self.result is True
 
     def log(self) -> list[tuple[int, Any]]:
         self.agree()
-        out = Outbox()
-        self.one.log(VERDICT, WALL_MS, out)
-        return sent(out)
-
-
-def sent(out: Outbox) -> list[tuple[int, Any]]:
-    assert not out.held_peers
-    return [(node, message) for node, queue in out.peers.items() for message in queue]
+        self.rig.results.clear()
+        self.rig.start(self.one.prune(VERDICT, WALL_MS, 2))
+        return self.take()
 
 
 def repaired(messages: list[tuple[int, Any]]) -> dict[int, Record]:
@@ -90,12 +92,13 @@ def test_other_replicas_are_queried_once_the_local_record_shows_a_conflict() -> 
 def test_settlement_ends_if_there_is_no_conflict_or_a_replica_is_unproven() -> None:
     conversation = Talk(record(A1))
     assert conversation.own() == []
-    assert conversation.one.stage is SettlementStage.OVER
+    assert conversation.result is False
     for sender in OWNERS:
         conversation = Talk()
-        conversation.own()
+        if sender != 1:
+            conversation.own()
         conversation.respond(sender, StateResponse(7, False, 0, False, b""))
-        assert conversation.one.stage is SettlementStage.OVER
+        assert conversation.result is False
 
 
 def test_each_replica_is_fenced_by_the_state_it_reported() -> None:
@@ -122,34 +125,39 @@ def test_settlement_ends_without_pruning_if_fewer_than_w_replicas_log() -> None:
     conversation.log()
     for node, is_done in zip(OWNERS, (True, False, False), strict=True):
         assert conversation.respond(node, LoggedResponse(7, is_done)) == []
-    assert conversation.one.stage is SettlementStage.OVER
-    assert not conversation.one.has_pruned
+    assert conversation.result is False
 
 
-def test_settlement_ends_when_all_replicas_have_answered_the_prune() -> None:
+@pytest.mark.parametrize("is_done", [True, False])
+def test_prune_succeeds_if_any_replica_has_removed_the_losers(is_done: bool) -> None:
     conversation = Talk()
     conversation.log()
     conversation.respond(1, LoggedResponse(7, True))
     conversation.respond(2, LoggedResponse(7, True))
-    conversation.respond(3, LoggedResponse(7, True))  # a late response to the previous stage
     conversation.respond(1, PrunedResponse(7, False))
-    conversation.respond(2, PrunedResponse(7, True))
-    assert (conversation.one.stage, conversation.one.has_pruned) == (SettlementStage.PRUNING, True)
-    conversation.respond(3, PrunedResponse(7, True))
-    assert conversation.one.stage is SettlementStage.OVER
+    conversation.respond(2, PrunedResponse(7, False))
+    assert conversation.result is None
+    conversation.respond(3, PrunedResponse(7, is_done))
+    assert conversation.result is is_done
 
 
-def test_responses_for_other_stages_are_ignored() -> None:
+def test_responses_for_other_steps_are_ignored() -> None:
     conversation = Talk()
-    conversation.respond(1, LoggedResponse(7, True))
-    conversation.respond(2, PrunedResponse(7, True))
+    earlier = conversation.number
     assert conversation.same(2) == []  # unrequested, because the local state has not arrived yet
     assert not conversation.one.digest
     conversation.log()
     for node in OWNERS:
-        conversation.respond(node, PrunedResponse(7, True))
-    conversation.other(2, record(B1))
-    assert conversation.stage == SettlementStage.LOGGING
+        assert conversation.respond(node, LoggedResponse(7, True), earlier) == []
+    assert conversation.result is None
+
+
+def test_settlement_ends_after_ten_seconds_if_a_replica_does_not_respond() -> None:
+    conversation = Talk()
+    conversation.own()
+    conversation.same(2)
+    conversation.rig.advance(10 * SECOND_US)
+    assert (conversation.result, conversation.take()) == (False, [])
 
 
 def test_differing_records_are_merged_and_sent_to_the_stale_replicas() -> None:
@@ -159,7 +167,7 @@ def test_differing_records_are_merged_and_sent_to_the_stale_replicas() -> None:
     theirs = record(B1, votes=((3, "b1"),))
     joined = record(A1, B1, votes=((1, "a1"), (3, "b1")))
     assert repaired(conversation.other(3, theirs)) == dict.fromkeys(OWNERS, joined)
-    assert conversation.one.stage is SettlementStage.REPAIRING
+    assert conversation.result is None
 
 
 def test_replica_that_already_has_the_merged_record_is_not_repaired() -> None:
@@ -175,11 +183,10 @@ def test_record_returned_by_a_repaired_replica_is_applied_locally() -> None:
     conversation.own()
     conversation.same(2)
     conversation.respond(3, StateResponse(7, True, 13, False, b""))
-    out = Outbox()
     known = encode(KEY, record(A1, seen=BOTH.context))
-    conversation.one.on_write_reply(3, ReplicaWriteReply(7, Status.DONE, known), out)
-    assert repaired(sent(out)) == {1: record(A1, seen=BOTH.context)}
-    assert conversation.one.stage is SettlementStage.OVER
+    sent = conversation.respond(3, ReplicaWriteReply(7, Status.DONE, known))
+    assert repaired(sent) == {1: record(A1, seen=BOTH.context)}
+    assert conversation.result is False
 
 
 def test_damaged_record_or_dot_with_two_payloads_is_not_propagated() -> None:
@@ -188,4 +195,4 @@ def test_damaged_record_or_dot_with_two_payloads_is_not_propagated() -> None:
         conversation.own()
         conversation.same(2)
         assert conversation.respond(3, StateResponse(7, True, 13, False, broken)) == []
-        assert conversation.one.stage is SettlementStage.OVER
+        assert conversation.result is False

@@ -18,7 +18,7 @@ from kvnode.core.batch import Family
 from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.messages import Outbox, PeerClock, ReplicaWrite, Scanned
+from kvnode.core.messages import PeerClock, ReplicaWrite
 from kvnode.core.ring.topology import DroppedKeyspace, Transfer, TransferStage
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
@@ -26,7 +26,6 @@ from kvnode.core.versions.merge import sync
 from kvproto.mergeable import mergeable_id
 from tests.support.core.cluster import Cluster, Envelope
 from tests.support.core.conflicts import merge_into
-from tests.support.core.services import tick
 from tests.unit.core.builders import KEY, SECOND_US, dot, record, tombstone, topology, version
 
 A1, B1 = version("a1", b"won", ms=1), version("b1", b"lost", ms=2)
@@ -37,11 +36,12 @@ A_WHILE_S = 4
 
 
 def settling_cluster(limits: Limits | None = None) -> Cluster:
-    """Return three nodes whose first search for conflicts has not read the store yet."""
+    """Return three nodes that run only the settling job, and are ready for their next pass."""
     limits = limits or Limits(settle_after_ms=1_000)
     cluster = Cluster(3, limits, jobs=[JobName.SETTLING], is_connected=False)
     for number in cluster.hosts:
         cluster.connect(number)
+    cluster.advance(0.5)
     return cluster
 
 
@@ -193,9 +193,9 @@ def test_rate_limited_settler_does_not_busy_poll() -> None:
     for count, key in enumerate(keys_of_the_settler(cluster)[:20], start=1):
         merge(cluster, conflict_of(key, count), key=key)
     cluster.advance(3)
-    settling, wakes = cluster[FIRST].background.settler, 0
+    runner, wakes = cluster[FIRST].node.runner, 0
     end_us = cluster.now + 2 * SECOND_US
-    while (at := settling.next_wake()) < end_us:
+    while (at := runner.due_at) < end_us:
         cluster.now = at
         cluster.turn(FIRST)
         cluster.deliver()
@@ -268,13 +268,13 @@ def test_node_with_clock_skew_does_not_busy_poll() -> None:
     assert cluster[FIRST].replica.conflicts.entries == 1
     cluster.now += 120 * SECOND_US  # a purge is due
     skew(cluster)
-    assert cluster[FIRST].background.settler.next_wake() >= cluster.now + SECOND_US // 2
+    assert cluster[FIRST].node.runner.due_at >= cluster.now + SECOND_US // 2
 
 
 def test_idle_settler_recounts_conflicts_only_once_a_minute() -> None:
     cluster = settling_cluster()
     cluster.advance(0.5)
-    assert cluster[FIRST].background.settler.next_wake() >= cluster.now + 59 * SECOND_US
+    assert cluster[FIRST].node.runner.due_at >= cluster.now + 59 * SECOND_US
     cluster[FIRST].replica.conflicts.open = 3  # a wrong count, as after corruption
     cluster[FIRST].replica.conflicts.changes += 1
     cluster.turn(FIRST)
@@ -307,19 +307,40 @@ def test_settlement_is_abandoned_if_its_keyspace_is_dropped() -> None:
     assert settler.background.settler.in_flight == 0
 
 
-def test_purge_does_not_count_entries_that_were_removed_concurrently() -> None:
+def test_purge_does_not_count_entries_that_were_removed_in_the_same_turn() -> None:
     cluster = settling_cluster()
     merge(cluster, BOTH)
     cluster.advance(A_WHILE_S)
     settler, log = cluster[FIRST], cluster[FIRST].replica.conflicts
     cluster.now += 1_000 * settler.limits.conflict_log_ms + 120 * SECOND_US  # a purge is due
-    cluster.turn(FIRST)
-    (scan,) = [scan for _, scan in cluster.scans if scan.family is Family.CONFLICT_LOG]
     ((name, data),) = settler.stored(Family.CONFLICT_LOG).items()
-    with settler.editing() as replica:
-        log.remove(replica.batch, name, data)
-    cluster.turn(FIRST, Scanned(scan.id, [(name, data)]))
+
+    def remove():
+        log.remove(settler.replica.batch, name, data)
+        yield from ()
+
+    settler.background.settler.new_group().start(None, remove())
+    cluster.turn(FIRST)
     assert (log.entries, log.bytes) == (0, 0)
+
+
+@pytest.mark.parametrize("event", ["new first replica", "clock skew"])
+def test_conflict_that_waits_for_the_window_is_checked_again_before_its_attempt(event) -> None:
+    cluster = settling_cluster(Limits(settle_after_ms=1_000, settle_window=1))
+    cluster.hold(lambda sender, to, message: isinstance(message, StateResponse))
+    keys = sorted(keys_of_the_settler(cluster))
+    for count, key in enumerate((keys[0], keys[-1]), start=1):
+        merge(cluster, conflict_of(key, count), key=key)
+    cluster.advance(0.6)
+    if event == "clock skew":
+        skew(cluster)
+    else:
+        rows = list(cluster.topology.owner_numbers)
+        rows[partition_of_key(keys[-1], cluster.topology.partition_bits)] = (SECOND, FIRST, THIRD)
+        cluster.install(replace(cluster.topology, epoch=2, owner_numbers=tuple(rows)))
+    cluster.release()
+    requests = [each for sender, _, each in asked(cluster, StateRequest) if sender == FIRST]
+    assert {each.key for each in requests} == {keys[0]}
 
 
 # ---- failures ------------------------------------------------------------------------------------
@@ -468,19 +489,13 @@ def test_responses_from_non_replicas_or_for_other_conflicts_are_ignored() -> Non
     cluster.hold(lambda sender, to, message: isinstance(message, LoggedResponse))
     merge(cluster, BOTH)
     cluster.advance(2)
-    settling, number = cluster[FIRST].background.settler, cluster.held[0][2].id
-    for sender, response in (
-        (9, LoggedResponse(number, True)),
-        (SECOND, LoggedResponse(number + 1, True)),
-    ):
+    number = cluster.held[0][2].id
+    for sender, other in ((9, number), (THIRD, number + 1_000), (SECOND, number)):
         for _ in range(3):
-            settling.on_response(sender, response, tick(cluster.now, wall_ms=cluster.wall_ms))
-    out = Outbox()
-    for _ in range(3):  # the same replica three times
-        settling.on_response(
-            SECOND, LoggedResponse(number, True), tick(cluster.now, out, cluster.wall_ms)
-        )
-    assert out.peers == {}
+            cluster.receive(sender, FIRST, LoggedResponse(other, True))
+    assert not asked(cluster, Prune)
+    cluster.receive(THIRD, FIRST, LoggedResponse(number, True))
+    assert asked(cluster, Prune)
 
 
 def test_dot_with_two_payloads_is_neither_repaired_nor_settled() -> None:
