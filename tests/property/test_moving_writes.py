@@ -34,12 +34,14 @@ from kvnode.core.messages import (
     SessionId,
     Status,
 )
+from kvnode.core.quorum import routes
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.replication import Replication
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import HybridClock
@@ -337,9 +339,13 @@ def _keep_number(self: Replication, op: WriteOp) -> None:
     ops._next_id = kept
 
 
+def _any_w_holders(topology, partition, keyspace, scope):
+    return (Quorum(topology.holders(partition, keyspace.copies), scope.needed),)
+
+
 FOLLOW = Replication.follow
 BUGS = {
-    "w of all who hold the key are enough": (Operations, "_joint_quorum", lambda *_: ()),
+    "w of all who hold the key are enough": (routes, "write_quorums", _any_w_holders),
     "an acknowledgement outlives its term": (
         Operations,
         "lasting_holders",

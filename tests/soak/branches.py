@@ -32,7 +32,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "write": (
         "core/quorum/write_op", "core/quorum/write_coordinator", "core/quorum/replication",
-        "core/quorum/write_quorums", "core/quorum/operations",
+        "core/quorum/routes", "core/quorum/operations",
     ),
     "conditional writes": (
         "core/conditional/acceptor", "core/conditional/apply", "core/conditional/eligibility",

@@ -137,7 +137,7 @@ def test_branch_coverage_is_summed_per_component() -> None:
         summary = {"covered_branches": taken, "num_branches": there}
         return {"summary": summary, "missing_branches": left}
 
-    covered = ("write_op", "replication", "write_quorums", "operations")
+    covered = ("write_op", "replication", "routes", "operations")
     coverage = {f"kvnode/core/quorum/{name}.py": module(25, 25) for name in covered}
     coverage["kvnode/core/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
     lines, is_good = branches.judge({"files": coverage})

@@ -17,7 +17,8 @@ from collections.abc import Callable
 from kvnode.core.antientropy.responder import Holdings
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
-from kvnode.core.ring.counting import are_met, holders_before_drop
+from kvnode.core.ring.counting import holders_before_drop
+from kvnode.core.ring.quorums import are_met
 from kvnode.core.ring.topology import Topology
 
 _SEARCH_US = 10_000_000

@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from kvnode.core.keys import Partition
-from kvnode.core.ring.quorums import Quorum, Scope, majority, quorums, write_quorums
+from kvnode.core.ring.quorums import Quorum, Quorums, Scope, majority, quorums, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, ReplicationSettings, Topology
 from kvnode.core.ring.types import PreferenceList
 
 _GLOBAL = Scope("", Consistency.GLOBAL)
 
 
-def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> tuple[Quorum, ...]:
+def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> Quorums:
     """Return the quorums that ACCEPT needs. The first is the one that PREPARE needs."""
     transfer = topology.transfer(partition)
     lists = [topology.owner_numbers[partition], *([transfer.owners] if transfer else ())]
@@ -34,7 +34,7 @@ def plain_quorums(
     keyspace: Keyspace,
     levels: Iterable[Consistency | None],
     usable: Container[int],
-) -> tuple[Quorum, ...]:
+) -> Quorums:
     """Return every region's quorums for plain requests, as far as `usable` replicas can meet them.
 
     They are those of the keyspace's level and of `levels`. A round that also waits for them sees

@@ -34,9 +34,8 @@ from kvnode.core.messages import NodeNumber
 from kvnode.core.pacing import rests_until
 from kvnode.core.replica.conflict_log import DamagedEntry, decode_entry, key_of
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.counting import are_met
 from kvnode.core.ring.member_status import has_left_partitions
-from kvnode.core.ring.quorums import Quorum
+from kvnode.core.ring.quorums import Quorum, are_met
 
 ANSWER_US = 2_000_000
 """Microseconds to wait for the owners' responses, and before a failed batch of entries is

@@ -41,8 +41,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.pacing import RateLimit, rests_until
-from kvnode.core.ring.counting import are_met
-from kvnode.core.ring.quorums import Quorum
+from kvnode.core.ring.quorums import Quorum, are_met
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record, covers
 from kvnode.core.versions.record import DamagedRecord, decode, verify

@@ -26,8 +26,7 @@ from typing import NamedTuple
 from kvnode.core.jobs.steps import Responses
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber, Status
-from kvnode.core.ring.counting import are_met
-from kvnode.core.ring.quorums import Quorum
+from kvnode.core.ring.quorums import Quorum, are_met
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode

@@ -277,7 +277,7 @@ class Runner:
                 for node, request in requests.items():
                     out.send(node, request._replace(id=number), durable=step.durable)
                 self._set_timer(now + timeout_us, number)
-                if not requests:
+                if not requests or timeout_us <= 0:
                     self.resume(task, {})
             case Fetch(keys, with_traces, incoming):
                 assert keys

@@ -20,7 +20,7 @@ from kvnode.core.conditional.proposer import KeyProposer
 from kvnode.core.conditional.round import Phase
 from kvnode.core.constants import METADATA_ONLY_BYTES
 from kvnode.core.handoff.fallback import Fallback
-from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientGet,
     ClientWrite,
@@ -53,13 +53,11 @@ from kvnode.core.quorum.strict_read import (
     StrictRead,
     put_first,
     source_quorums,
-    strict_quorums,
 )
 from kvnode.core.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.quorums import Quorum, Scope
-from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import at_common_instant, earliest
 from kvnode.core.versions.dvvset import Record
@@ -69,7 +67,6 @@ from kvproto.formatting import listed
 from kvproto.stragglers import CONCLUSIVE
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
-_QuorumCache = dict[tuple[Partition, str, int, Scope | None], tuple[Quorum, ...]]
 _GENERAL_READS = (ReadOp, StrictRead)
 _new = tuple.__new__  # This builds a named tuple in half the time that its constructor takes.
 
@@ -78,8 +75,8 @@ class Coordinator:
     """The reads and writes that one node coordinates. It also implements `ReadEffects`."""
 
     __slots__ = (
-        "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_quorums", "_replica",
-        "_writes", "conditional", "direct", "internal", "usage",
+        "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_replica", "_writes",
+        "conditional", "direct", "internal", "usage",
     )  # fmt: skip
 
     def __init__(
@@ -108,8 +105,6 @@ class Coordinator:
         )  # fmt: skip
         self._hedging = Hedging(limits)
         self._own_reads: list[ReplicaRead] = []
-        self._quorums: tuple[Topology, _QuorumCache] = replica.topology, {}
-        """The quorums of strict reads in one topology, by partition, generation and scope."""
         self.usage, self.internal = self._ops.usage, self._ops.internal
         self.direct = DirectReader(self._ops, replica, cluster_key)
 
@@ -252,38 +247,25 @@ class Coordinator:
 
     def on_get(self, origin: int, request: ClientGet) -> None:
         """Start a client's read, or refuse it if this node cannot coordinate it now."""
-        ops = self._ops
-        if refusal := refuse(
-            request,
-            in_flight=len(ops.table),
-            limits=self._limits,
-            now=ops.now,
-            clock_is_off=ops.clock_is_off,
-        ):
-            ops.answer(origin, refusal)
-        elif not (request.epoch and self.direct.on_get(SessionId(origin), request)):
-            self._start_read(origin, request, None)
+        if self._refuses(origin, request):
+            return
+        if not (request.epoch and self.direct.on_get(SessionId(origin), request)):
+            self._start_read(origin, request)
 
     def on_strict_gets(self, origin: int, gets: Iterable[StrictGet]) -> None:
         """Start strict reads (kvnode.core.quorum.strict_read)."""
-        ops, replica = self._ops, self._replica
-        if self._quorums[0] is not replica.topology:
-            self._quorums = replica.topology, {}
-        topology, quorums = self._quorums
         for get in gets:
-            request = ops.with_current_keyspace(get.request)
-            if refusal := refuse(
-                request, in_flight=len(ops.table), limits=self._limits, now=ops.now,
-                clock_is_off=ops.clock_is_off,
-            ):  # fmt: skip
-                ops.answer(origin, refusal)
-                continue
-            partition, keyspace = replica.trees.partition_of(request.key), request.keyspace
-            if (
-                name := (partition, keyspace.name, keyspace.generation, request.scope)
-            ) not in quorums:
-                quorums[name] = strict_quorums(topology, partition, keyspace, request.scope)
-            self._start_strict(origin, get, request, quorums[name])
+            if not self._refuses(origin, get.request):
+                self._start_read(origin, get.request, strict=get)
+
+    def _refuses(self, origin: int, request: ClientGet) -> bool:
+        ops = self._ops
+        if refusal := refuse(
+            request, in_flight=len(ops.table), limits=self._limits, now=ops.now,
+            clock_is_off=ops.clock_is_off,
+        ):  # fmt: skip
+            ops.answer(origin, refusal)
+        return refusal is not None
 
     def on_writes(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start the writes that arrived in one frame.
@@ -298,75 +280,51 @@ class Coordinator:
         self._start_read(INTERNAL, request, then)
 
     def _start_read(
-        self, origin: int, request: ClientGet, then: Then | None, remote: Sequence[NodeNumber] = ()
+        self,
+        origin: int,
+        request: ClientGet,
+        then: Then | None = None,
+        *,
+        remote: Sequence[NodeNumber] = (),
+        strict: StrictGet | None = None,
     ) -> None:
         """Start a quorum read. Its result goes to the callback `then` if there is one, and
         otherwise to the client session `origin`. For `remote`, see `ReadOp.remote`.
         """
         ops, request = self._ops, self._ops.with_current_keyspace(request)
-        regions: Sequence[Quorum] = ()
-        if request.scope is None:
-            owners, n = ops.owners(request.key, request.keyspace.n), request.keyspace.copies
-            is_moving = self._replica.topology.transfers or n > len(owners)
-            holders = ops.holders(request.key, n) if is_moving else owners
-        else:
-            _, _, owners, r, regions, holders = ops.read_route(request, request.scope)
-            request, is_moving = request._replace(r=r), holders != owners
+        route = ops.routes.of_read(request, is_strict=strict is not None)
+        owners, holders = route.owners, route.holders
+        if route.r != request.r:
+            request = request._replace(r=route.r)
         reachable = ops.nearest(owners)
-        if regions:
-            reachable = _majorities_first(reachable, regions)
+        if route.regions:
+            reachable = _majorities_first(reachable, route.regions)
         self._hedging.earn()
-        has_suspects = ops.suspects and ops.has_suspects_near(owners)
-        is_calm = not (is_moving or regions or has_suspects) and len(reachable) >= request.r
-        if is_calm and then is None and self.direct.has_met and may_be_optimistic(request):
-            self._start_optimistic(OptimisticRead, origin, request, owners, reachable)
-            return
-        op = ReadOp(
-            ops.take_id(),
-            request,
-            origin=origin,
-            owners=owners,
-            reachable=reachable,
-            started_us=ops.now,
-            limits=self._limits,
-            own=self._replica.number,
-            epoch=ops.epoch,
-            holders=(*holders, *remote),
+        is_calm = (
+            holders == owners
+            and not (route.regions or route.further)
+            and not (ops.suspects and ops.has_suspects_near(owners))
+            and len(reachable) >= request.r
+            and self.direct.has_met
         )
-        op.then, op.regions, op.remote = then, regions, remote
-        op.round_trip_us = ops.round_trip_us(op.holders)
-        ops.table[op.id] = op
-        op.start(self)
-
-    def _start_strict(
-        self, origin: int, get: StrictGet, request: ClientGet, quorums: Sequence[Quorum]
-    ) -> None:
-        ops, ((owners, r), *further) = self._ops, quorums
-        if r and r != request.r:  # A partition without replicas keeps an r that cannot be met.
-            request = request._replace(r=r)
-        holders = owners
-        if further:
-            every = ops.holders(request.key, request.keyspace.copies)
-            holders = tuple([n for n in every if any(n in each.nodes for each in quorums)])
-        reachable = ops.nearest(owners)
-        has_suspects = ops.suspects and ops.has_suspects_near(owners)
-        is_calm = not further and not has_suspects and len(reachable) >= request.r
-        further += source_quorums(get, holders)
-        self._hedging.earn()
-        if is_calm and self.direct.has_met and put_first(reachable, further, r):
+        further = (*route.further, *source_quorums(strict, holders)) if strict else ()
+        if is_calm and strict and put_first(reachable, further, request.r):
             first = self._start_optimistic(OptimisticStrictRead, origin, request, owners, reachable)
-            first.get, first.quorums = get, further
-            return
-        op = StrictRead(
-            ops.take_id(), request, origin=origin, owners=owners, reachable=reachable,
-            started_us=ops.now, limits=self._limits, own=self._replica.number, epoch=ops.epoch,
-            holders=holders,
-        )  # fmt: skip
-        op.require(get, further)
-        op.regions = ops.read_route(request, request.scope).regions if request.scope else ()
-        op.round_trip_us = ops.round_trip_us(holders)
-        ops.table[op.id] = op
-        op.start(self)
+            first.get, first.quorums = strict, further
+        elif is_calm and not strict and then is None and may_be_optimistic(request):
+            self._start_optimistic(OptimisticRead, origin, request, owners, reachable)
+        else:
+            op = (StrictRead if strict else ReadOp)(
+                ops.take_id(), request, origin=origin, owners=owners, reachable=reachable,
+                started_us=ops.now, limits=self._limits, own=self._replica.number, epoch=ops.epoch,
+                holders=(*holders, *remote),
+            )  # fmt: skip
+            if strict and isinstance(op, StrictRead):
+                op.require(strict, further)
+            op.then, op.regions, op.remote = then, route.regions, remote
+            op.round_trip_us = ops.round_trip_us(op.holders)
+            ops.table[op.id] = op
+            op.start(self)
 
     def _start_optimistic(
         self,
@@ -683,7 +641,7 @@ class Coordinator:
                 holders = ops.holders(request.key, request.keyspace.copies)
                 remote = [node for node in holders if node not in op.holders]
                 if not op.remote and ops.nearest(remote) and ops.now < request.deadline_us:
-                    self._start_read(op.origin, op.wanted, op.then, remote)
+                    self._start_read(op.origin, op.wanted, op.then, remote=remote)
                     return
                 silent = [node for node in holders if node not in op.replies.answered]
             region_of = self._replica.topology.region_of

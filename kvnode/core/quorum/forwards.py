@@ -155,7 +155,7 @@ class Forwards:
         request, ops = op.request, self._ops
         if type(request.operation) is Conditional:
             return False
-        holders = ops.route(request).counted
+        holders = ops.routes.of_write(request).counted
         candidates = ops.nearest_holders(request, holders)
         if request.keyspace.sloppy and not only_replicas:
             candidates += ops.fallbacks(request.key, holders)

@@ -1,7 +1,7 @@
 """The state that all reads and writes on one coordinator share.
 
 This state is the table of operations in flight with their ids and timers, the current time and
-outbox, and the set of reachable nodes. This module also finds the nodes that an operation uses.
+outbox, and the set of reachable nodes. This module also orders the nodes that an operation may use.
 
 Ids start at a random number in each process, so a late response to an earlier process matches no
 operation. kvnode.core.quorum.refusals limits the size of the table.
@@ -9,8 +9,8 @@ operation. kvnode.core.quorum.refusals limits the size of the table.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import TypeVar
 
 from kvnode.core.constants import SILENT_MS
 from kvnode.core.features import FeatureLevel
@@ -33,13 +33,11 @@ from kvnode.core.quorum.internal_requests import INTERNAL, InternalRequests
 from kvnode.core.quorum.optimistic_read import OptimisticRead
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.replies import UNREACHED
+from kvnode.core.quorum.routes import Routes
 from kvnode.core.quorum.usage import Usage
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import JointQuorum, is_counted, lacking
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
-from kvnode.core.ring.quorums import Quorum, Scope, read_quorums, write_quorums
-from kvnode.core.ring.topology import Consistency, Keyspace, Topology
 from kvnode.core.timer_wheel import TimerWheel, at_common_instant
 from kvproto.formatting import listed
 from kvproto.stragglers import Stragglers
@@ -50,58 +48,21 @@ InFlight = OptimisticRead | ReadOp | WriteOp | ForwardOp
 OPERATION_ID_MAX = (1 << 62) - 1
 """The highest id of a client's operation. Higher ids belong to background jobs."""
 _LAP_US = 1_000_000
-_ROUTES_MAX = 16_384
-"""A cache of routes is emptied at this size."""
-
-
-class Route(NamedTuple):
-    """The replicas and quorums for writes that have the same partition, keyspace, w and scope."""
-
-    topology: Topology
-    keyspace: Keyspace
-    holders: tuple[NodeNumber, ...]
-    """The partition's replicas, including those that are still receiving its data."""
-    counted: tuple[NodeNumber, ...]
-    """The replicas in `holders` that are part of a quorum. The write never waits for the others."""
-    joint: JointQuorum
-    is_holder: bool
-    """Whether this node is one of `holders`."""
-    peers: frozenset[NodeNumber]
-    """The replicas in `counted` other than this node."""
-    can_meet_w: bool
-    """Whether the partition has enough replicas to meet the write quorum."""
-    batch: Hashable
-    """A grouping key. Writes whose routes have equal keys can be replicated in one batch."""
-
-
-class ReadRoute(NamedTuple):
-    """The replicas and quorums for reads that have the same partition, keyspace and scope."""
-
-    topology: Topology
-    keyspace: Keyspace
-    owners: tuple[NodeNumber, ...]
-    """The replicas that count towards `r`."""
-    r: int
-    regions: Sequence[Quorum]
-    """At the level `each`, the majority of every region."""
-    holders: tuple[NodeNumber, ...]
-    """The owners and the pending replicas. At the level `local`, none of them is remote."""
 
 
 class Operations:
     """The operations in flight on one node."""
 
     __slots__ = (
-        "_next_id", "_ownership", "_read_routes", "_replica", "_routes", "clock_is_off",
-        "internal", "now", "out", "reachable", "slow_peers", "stragglers", "suspects", "table",
-        "usage", "wall_ms", "wheel", "wrong_clocks",
+        "_next_id", "_ownership", "_replica", "clock_is_off", "internal", "now", "out",
+        "reachable", "routes", "slow_peers", "stragglers", "suspects", "table", "usage",
+        "wall_ms", "wheel", "wrong_clocks",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, *, first_id: int) -> None:
         self._replica = replica
         self._ownership = OwnershipEpochs(replica.topology)
-        self._routes: dict[tuple[int, str, int, Scope | None], Route] = {}
-        self._read_routes: dict[tuple[int, str, Scope], ReadRoute] = {}
+        self.routes = Routes(replica)
         self._next_id = first_id
         self.table: dict[int, InFlight] = {}
         """The operations by id. A batch of writes is listed under the id of each write."""
@@ -196,7 +157,8 @@ class Operations:
         respond.
         """
         if op.late_until_us <= self.now:
-            wait_us = 1_000 * SILENT_MS + self.round_trip_us(self.route(op.request).counted)
+            counted = self.routes.of_write(op.request).counted
+            wait_us = 1_000 * SILENT_MS + self.round_trip_us(counted)
             op.late_until_us = until = Instant(self.now + wait_us)
             self.wheel.add(until, op_id)
 
@@ -242,8 +204,7 @@ class Operations:
     def follow(self) -> None:
         """Switch to the local replica's new topology, and discard the cached routes."""
         self._ownership.follow(self._replica.topology)
-        self._routes.clear()
-        self._read_routes.clear()
+        self.routes.clear()
 
     def owners(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
         """Return the key's n current replicas, without any that are still receiving its
@@ -259,55 +220,6 @@ class Operations:
         if not topology.transfers:
             return topology.current_replicas(partition, n)
         return topology.holders(partition, n)
-
-    def route(self, write: ClientWrite) -> Route:
-        """Return the replicas and quorums for a write under the current topology. They are
-        cached.
-        """
-        topology, keyspace = self._replica.topology, write.keyspace
-        partition = int.from_bytes(write.key[:8]) >> 64 - topology.partition_bits
-        route = self._routes.get(name := (partition, keyspace.name, write.w, write.scope))
-        if route is None or route.topology is not topology or route.keyspace is not keyspace:
-            if len(self._routes) >= _ROUTES_MAX:
-                self._routes.clear()
-            holders = self.holders(write.key, keyspace.copies)
-            joint = self._joint_quorum(Partition(partition), write)
-            counted = tuple([node for node in holders if is_counted(joint, node)])
-            number = self._replica.number
-            route = self._routes[name] = Route(
-                topology, keyspace, holders, counted, joint, is_holder=number in holders,
-                peers=frozenset(counted) - {number},
-                can_meet_w=not lacking(joint, holders, write.w),
-                batch=(frozenset(holders), joint, write.w),
-            )  # fmt: skip
-        return route
-
-    def _joint_quorum(self, partition: Partition, write: ClientWrite) -> JointQuorum:
-        """Return the quorums of a write, or an empty tuple if any w replicas are enough."""
-        topology, keyspace = self._replica.topology, write.keyspace
-        if write.scope is not None:
-            # Sorting lets partitions that have the same replicas share a batch.
-            joint = write_quorums(topology, partition, keyspace, write.scope)
-            return tuple(Quorum(tuple(sorted(nodes)), needed) for nodes, needed in joint)
-        if topology.transfer(partition) is None and keyspace.other is None:
-            return ()
-        return write_quorums(topology, partition, keyspace, Scope("", Consistency.GLOBAL, write.w))
-
-    def read_route(self, get: ClientGet, scope: Scope) -> ReadRoute:
-        """Return the replicas and quorums for a read that has a scope. They are cached."""
-        topology, keyspace = self._replica.topology, get.keyspace
-        partition = int.from_bytes(get.key[:8]) >> 64 - topology.partition_bits
-        route = self._read_routes.get(name := (partition, keyspace.name, scope))
-        if route is None or route.topology is not topology or route.keyspace is not keyspace:
-            if len(self._read_routes) >= _ROUTES_MAX:
-                self._read_routes.clear()
-            (owners, r), *regions = read_quorums(topology, partition, keyspace, scope)
-            holders = topology.holders(partition, keyspace.copies)
-            if owners != topology.current_replicas(partition, keyspace.n):
-                holders = tuple([x for name in scope.regions for x in self.within(name, holders)])
-            route = ReadRoute(topology, keyspace, owners, r, regions, holders)
-            self._read_routes[name] = route
-        return route
 
     def with_current_keyspace(self, request: _Request) -> _Request:
         """Return the request updated to its keyspace's current n, r and w, which may have just

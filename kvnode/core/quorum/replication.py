@@ -26,8 +26,8 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import by_need, is_counted
 from kvnode.core.replica.replica import AppliedWrite, Replica
+from kvnode.core.ring.quorums import by_need, is_counted
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import Record
@@ -82,14 +82,14 @@ class Replication:
         for node in op.holders:
             if node == replica.number:
                 continue
-            if (node not in ops.reachable or node in ops.suspects) and is_counted(op.joint, node):
+            if (node not in ops.reachable or node in ops.suspects) and is_counted(op.quorums, node):
                 unhealthy.append(node)
             elif node in ops.reachable:
                 queue = ops.out.peers.setdefault(node, [])
                 queue += messages if node in near else remote_messages
         if unhealthy:
             for single in ops.singles(op):
-                for node in by_need(op.joint, unhealthy):
+                for node in by_need(op.quorums, unhealthy):
                     self._request(single, node)
 
     # ---- events --------------------------------------------------------------------------
@@ -169,8 +169,8 @@ class Replication:
         """
         ops = self._ops
         op.writes = [ops.with_current_keyspace(op.request)]
-        route = ops.route(op.request)
-        is_met = op.follow(route.holders, route.joint, ops.lasting_holders(op))
+        route = ops.routes.of_write(op.request)
+        is_met = op.follow(route.holders, route.quorums, ops.lasting_holders(op))
         del ops.table[op.id]
         op.epoch = ops.epoch
         ops.add_writes(op)
@@ -198,9 +198,9 @@ class Replication:
 
     def _prolonged(self, messages: list[ReplicaWrite]) -> list[ReplicaWrite]:
         """Return the copies for another region, which a client's short timeout must not expire."""
-        least = self._ops.now + 1_000 * self._limits.timeout_ms
+        least = Instant(self._ops.now + 1_000 * self._limits.timeout_ms)
         return [
-            each if each.deadline_us >= least else _new(ReplicaWrite, (*each[:3], least, *each[4:]))
+            each if each.deadline_us >= least else each._replace(deadline_us=least)
             for each in messages
         ]
 
@@ -209,7 +209,7 @@ class Replication:
         earlier fallback node is likely to store it. Return whether the write was sent.
         """
         if not (
-            op.request.keyspace.sloppy and is_counted(op.joint, slot) and op.needs_fallback(slot)
+            op.request.keyspace.sloppy and is_counted(op.quorums, slot) and op.needs_fallback(slot)
         ):
             return False
         for node in self._ops.fallbacks(op.request.key, self._ops.neighbors(slot, op.holders)):

@@ -29,7 +29,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.optimistic_read import OptimisticRead
 from kvnode.core.quorum.read import Effects, Phase, ReadOp
-from kvnode.core.ring.quorums import Quorum, Scope, read_quorums, write_quorums
+from kvnode.core.ring.quorums import Quorum, Quorums, Scope, are_met, read_quorums, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded, encode
@@ -50,7 +50,7 @@ class StrictGet:
 
 def strict_quorums(
     topology: Topology, partition: Partition, keyspace: Keyspace, scope: Scope | None
-) -> tuple[Quorum, ...]:
+) -> Quorums:
     """Return the quorums of a Paxos ACCEPT or, at `local` and `each`, of a read and a write."""
     if scope is None or not topology.is_multi_region:
         return quorums_of(topology, partition, keyspace)
@@ -73,14 +73,9 @@ def source_quorums(get: StrictGet, holders: Sequence[NodeNumber]) -> list[Quorum
 
 def put_first(reachable: list[NodeNumber], quorums: Sequence[Quorum], r: int) -> bool:
     """Move the nodes that the quorums need to the front. Return whether the first r meet all."""
-    if not quorums or _are_met(quorums, reachable[:r]):
-        return True
-    reachable.sort(key=lambda node: -sum(node in quorum.nodes for quorum in quorums))
-    return _are_met(quorums, reachable[:r])
-
-
-def _are_met(quorums: Sequence[Quorum], nodes: Sequence[NodeNumber]) -> bool:
-    return all(quorum.count(nodes) >= quorum.needed for quorum in quorums)
+    if not are_met(quorums, reachable[:r]):
+        reachable.sort(key=lambda node: -sum(node in quorum.nodes for quorum in quorums))
+    return are_met(quorums, reachable[:r])
 
 
 class StrictRead(ReadOp):

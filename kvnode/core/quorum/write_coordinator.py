@@ -29,13 +29,13 @@ from kvnode.core.handoff.hints import HintsFull
 from kvnode.core.keys import partition_of_key
 from kvnode.core.messages import ClientGet, ClientWrite, ErrorCode, NodeNumber, PutResult
 from kvnode.core.quorum.forwards import Forwards
-from kvnode.core.quorum.operations import Operations, Route
+from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.read import Then
 from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
 from kvnode.core.quorum.replication import Replication
+from kvnode.core.quorum.routes import WriteRoute
 from kvnode.core.quorum.size_limit import limit_refusal
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import by_need, lacking, progress
 from kvnode.core.replica.replica import (
     AppliedWrite,
     RecordLimitExceeded,
@@ -44,6 +44,7 @@ from kvnode.core.replica.replica import (
     UnreadableRecord,
 )
 from kvnode.core.replica.space import no_space
+from kvnode.core.ring.quorums import by_need, lacking, progress
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
@@ -112,7 +113,7 @@ class WriteCoordinator:
             if write.keyspace is not current:
                 write = ops.with_current_keyspace(write)
                 current = write.keyspace
-            route = ops.route(write)
+            route = ops.routes.of_write(write)
             if (applied := self._apply(origin, write, route)) is None:
                 continue
             if (op := batches.get(route.batch)) is None:
@@ -126,13 +127,13 @@ class WriteCoordinator:
         for op in batches.values():
             self.replication.start(op)
 
-    def _new_batch(self, origin: int, route: Route) -> WriteOp:
+    def _new_batch(self, origin: int, route: WriteRoute) -> WriteOp:
         epoch = route.topology.epoch
-        return WriteOp(origin, route.holders, route.joint, started_us=self._ops.now, epoch=epoch)
+        return WriteOp(origin, route.holders, route.quorums, started_us=self._ops.now, epoch=epoch)
 
     # ---- on a replica --------------------------------------------------------------------
 
-    def _apply(self, origin: int, write: ClientWrite, route: Route) -> AppliedWrite | None:
+    def _apply(self, origin: int, write: ClientWrite, route: WriteRoute) -> AppliedWrite | None:
         """Apply a write to this replica. Return None if it was refused, forwarded or postponed."""
         replica, operation = self._replica, write.operation
         if operation.feature is not None and self._refuse_unsupported(origin, write):
@@ -182,7 +183,9 @@ class WriteCoordinator:
         first = next(filter(self._ops.can_coordinate, self._ops.slow_last(near)), None)
         return None if first == self._replica.number else first
 
-    def _on_unreadable(self, origin: int, write: ClientWrite, route: Route) -> AppliedWrite | None:
+    def _on_unreadable(
+        self, origin: int, write: ClientWrite, route: WriteRoute
+    ) -> AppliedWrite | None:
         """Handle a write whose local record is unreadable by forwarding it to another replica.
 
         If this is the key's only replica, a write without a context overwrites the damaged record
@@ -253,7 +256,7 @@ class WriteCoordinator:
 
     # ---- on other nodes ------------------------------------------------------------------
 
-    def _forward(self, origin: int, write: ClientWrite, route: Route, why: _Reason) -> None:
+    def _forward(self, origin: int, write: ClientWrite, route: WriteRoute, why: _Reason) -> None:
         """Find another coordinator for a write that this node cannot apply as a replica.
 
         The order of preference is a healthy replica, a fallback node (which may be this one), and a
@@ -284,14 +287,14 @@ class WriteCoordinator:
         scope = write.scope or node_scope(replica.topology, replica.number)
         return not replica.space.why_full(write.keyspace, [partition], scope)
 
-    def _apply_as_fallback(self, origin: int, write: ClientWrite, route: Route) -> bool:
+    def _apply_as_fallback(self, origin: int, write: ClientWrite, route: WriteRoute) -> bool:
         """Coordinate a write as the fallback node for an unreachable replica.
 
         Returns False if this node may not do so, and True if the write was started or refused.
         """
         healthy = [node for node in route.counted if self._ops.is_healthy(node)]
         near = self._ops.neighbors(self._replica.number, route.counted)
-        away = [node for node in by_need(route.joint, near) if node not in healthy]
+        away = [node for node in by_need(route.quorums, near) if node not in healthy]
         away += [node for node in near if node in self._ops.wrong_clocks]
         if not away or not write.keyspace.sloppy or write.operation.requires_replica:
             return False
@@ -320,22 +323,22 @@ class WriteCoordinator:
     # ---- refusals ------------------------------------------------------------------------
 
     def _has_quorum(
-        self, origin: int, write: ClientWrite, route: Route, near: list[NodeNumber]
+        self, origin: int, write: ClientWrite, route: WriteRoute, near: list[NodeNumber]
     ) -> bool:
         """Return whether the reachable replicas `near` and the fallback nodes can meet w. If they
         cannot, also send the client a refusal.
         """
-        away = [node for node in by_need(route.joint, route.counted) if node not in near]
-        missing = lacking(route.joint, near, write.w)
+        away = [node for node in by_need(route.quorums, route.counted) if node not in near]
+        missing = lacking(route.quorums, near)
         if missing and write.keyspace.sloppy:
             spare = self._ops.fallbacks(write.key, route.counted)
             for node in away:
                 if candidates := self._ops.neighbors(node, spare):
                     spare.remove(candidates[0])
                     near = [*near, node]
-            missing = lacking(route.joint, near, write.w)
+            missing = lacking(route.quorums, near)
         if missing:
-            count = progress(route.joint, near, write.w)
+            count = progress(route.quorums, near)
             text = f"write quorum not met: {count} required replicas are reachable"
             self._refuse(origin, write, (ErrorCode.UNAVAILABLE, self._ops.naming_down(text, away)))
         return not missing

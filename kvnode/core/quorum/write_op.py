@@ -10,7 +10,7 @@ nodes that were asked in its place. The outcome is `uncertain` if the deadline p
 longer be met, or if only suspected nodes could meet it and they do not respond within a moment.
 
 Invariants:
-- A slot counts once in each quorum (kvnode.core.quorum.write_quorums).
+- A slot counts once in each quorum (kvnode.core.ring.quorums).
 - An acknowledgement counts only while its node has held the key without interruption, and only
   until that node reconnects, because it may have come back with another disk.
 - A write in a batch is never reported as `not applied`.
@@ -33,8 +33,8 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplyReport,
 )
-from kvnode.core.quorum.write_quorums import JointQuorum, by_need, lacking, progress
 from kvnode.core.replica.replica import AppliedWrite
+from kvnode.core.ring.quorums import Quorums, by_need, lacking, progress
 from kvnode.core.versions.dvvset import Record
 
 _deadline_of = attrgetter("deadline_us")
@@ -46,14 +46,14 @@ class WriteOp:
 
     __slots__ = (
         "_failed", "_merges", "_merging_at", "_slot_of", "_suspects", "acked", "applied", "epoch",
-        "holders", "id", "joint", "late_until_us", "origin", "returned", "started_us", "writes",
+        "holders", "id", "late_until_us", "origin", "quorums", "returned", "started_us", "writes",
     )  # fmt: skip
 
     def __init__(
         self,
         origin: int,
         holders: Sequence[NodeNumber],
-        joint: JointQuorum,
+        quorums: Quorums,
         *,
         started_us: Instant,
         epoch: int,
@@ -68,7 +68,7 @@ class WriteOp:
         """The replicas of the batch's keys, including those that are still receiving the
         partition.
         """
-        self.joint = joint
+        self.quorums = quorums
         self.started_us = started_us
         self.epoch = epoch
         """The epoch of the topology that determined `holders`."""
@@ -107,7 +107,7 @@ class WriteOp:
         # are never split.
         assert not (self._slot_of or self._failed or self._suspects or self._merges)
         head = WriteOp(
-            self.origin, self.holders, self.joint, started_us=self.started_us, epoch=self.epoch
+            self.origin, self.holders, self.quorums, started_us=self.started_us, epoch=self.epoch
         )
         head.id, head.acked = self.id, self.acked.copy()
         head.writes, self.writes = self.writes[:count], self.writes[count:]
@@ -142,7 +142,7 @@ class WriteOp:
 
     def missing(self) -> list[NodeNumber]:
         """Return the nodes whose responses are outstanding, in the order in which to ask them."""
-        nodes = (*by_need(self.joint, self.holders), *self._slot_of)
+        nodes = (*by_need(self.quorums, self.holders), *self._slot_of)
         return [node for node in nodes if self.is_awaiting(node)]
 
     def slot_of(self, node: NodeNumber) -> NodeNumber:
@@ -172,7 +172,7 @@ class WriteOp:
     def depends_on_suspects(self) -> bool:
         """Return whether w can be met only with the help of suspected nodes."""
         likely = [slot for slot in self.holders if not self.needs_fallback(slot)]
-        return lacking(self.joint, likely, self.writes[0].w) > 0
+        return lacking(self.quorums, likely) > 0
 
     def _nodes_in(self, slot: NodeNumber) -> list[NodeNumber]:
         return [slot, *(node for node, filled in self._slot_of.items() if filled == slot)]
@@ -198,7 +198,7 @@ class WriteOp:
         return self._is_met()
 
     def follow(
-        self, holders: Sequence[NodeNumber], joint: JointQuorum, lasting: Collection[NodeNumber]
+        self, holders: Sequence[NodeNumber], quorums: Quorums, lasting: Collection[NodeNumber]
     ) -> bool:
         """Switch to the key's new replicas, and return whether the write quorum is met.
 
@@ -210,7 +210,7 @@ class WriteOp:
             # The coordinator must acknowledge again, after its pending merge.
             self.acked.pop(self._merging_at, None)
         self._merges = 0
-        self.holders, self.joint, self.late_until_us = holders, joint, 0
+        self.holders, self.quorums, self.late_until_us = holders, quorums, 0
         self._slot_of = {
             node: slot
             for node, slot in self._slot_of.items()
@@ -226,7 +226,7 @@ class WriteOp:
         if self._merges or self._slot_of:
             merging = self._merging_at if self._merges else None
             slots = {self.slot_of(node) for node in slots if node != merging}
-        return not lacking(self.joint, slots, self.writes[0].w)
+        return not lacking(self.quorums, slots)
 
     # ---- setbacks ------------------------------------------------------------------------
 
@@ -259,12 +259,12 @@ class WriteOp:
             for slot in self.holders
             if any(each not in self._failed for each in self._nodes_in(slot))
         ]
-        return lacking(self.joint, open_slots, self.writes[0].w) > 0
+        return lacking(self.quorums, open_slots) > 0
 
     def uncertain(self, why: str, now: Instant) -> Failure:
         """Return the failure of a single write that has not met its quorum."""
-        w, waited = self.request.w, now - self.started_us
-        count = progress(self.joint, {self.slot_of(node) for node in self.acked}, w)
+        waited = now - self.started_us
+        count = progress(self.quorums, {self.slot_of(node) for node in self.acked})
         text = f"write quorum not met: {count} required replicas acknowledged; {why}"
         replies = tuple(
             ReplyReport(node, "acknowledged", self.acked[node])

@@ -18,8 +18,7 @@ from kvnode.core.background_messages import SpaceReport
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.messages import ErrorCode, Instant, NodeNumber, Outbox
 from kvnode.core.replica.live_bytes import LiveBytes
-from kvnode.core.ring.counting import are_met
-from kvnode.core.ring.quorums import Quorum, Scope, majority, write_quorums
+from kvnode.core.ring.quorums import Quorum, Scope, are_met, majority, write_quorums
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Evict, Keyspace, Topology
 from kvnode.core.settings import Limits

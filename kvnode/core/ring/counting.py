@@ -8,15 +8,10 @@ add no condition.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 
 from kvnode.core.ring.quorums import Quorum, region_quorums
 from kvnode.core.ring.topology import Keyspace, Topology
-
-
-def are_met(quorums: Iterable[Quorum], nodes: Collection[int]) -> bool:
-    """Return whether these nodes complete every quorum."""
-    return all(each.count(nodes) >= each.needed for each in quorums)
 
 
 def sources_to_catch_up(

@@ -1,6 +1,7 @@
 """Decides which replicas a request waits for at each consistency level.
 
 `quorums` is the only place that knows what the levels mean. With one region they are all the same.
+A request must meet each of its `Quorums`, and a replica that is in several of them counts in all.
 
 Invariants:
 - A region's majority is counted from its declared replicas, so a vacancy never lowers it.
@@ -10,7 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.ring.topology import Topology
@@ -25,7 +26,42 @@ class Quorum(NamedTuple):
 
     def count(self, nodes: Container[int]) -> int:
         """Return how many of this quorum's replicas are among `nodes`."""
-        return sum([node in nodes for node in self.nodes])
+        return sum(map(nodes.__contains__, self.nodes))
+
+
+Quorums = tuple[Quorum, ...]
+
+
+def lacking(all_of: Iterable[Quorum], nodes: Container[int]) -> int:
+    """Return the largest number of replicas that any quorum needs in addition to `nodes`."""
+    most = 0
+    for quorum in all_of:
+        most = max(most, quorum.needed - quorum.count(nodes))
+    return most
+
+
+def are_met(all_of: Iterable[Quorum], nodes: Container[int]) -> bool:
+    """Return whether these nodes complete every quorum."""
+    return not lacking(all_of, nodes)
+
+
+def progress(all_of: Quorums, nodes: Container[int]) -> str:
+    """Return a text such as "1 of 2" for the quorum that lacks the most replicas."""
+    worst = max(all_of, key=lambda each: each.needed - each.count(nodes))
+    return f"{min(worst.count(nodes), worst.needed)} of {worst.needed}"
+
+
+def is_counted(all_of: Quorums, node: int) -> bool:
+    """Return whether a replica counts in any quorum. A `local` write's remote replicas do not."""
+    return any(node in each.nodes for each in all_of)
+
+
+def by_need(all_of: Quorums, nodes: Iterable[int]) -> list[int]:
+    """Return the nodes with those in front that count in every quorum.
+
+    They get fallback nodes first, because there may be too few for all.
+    """
+    return sorted(nodes, key=lambda node: not all(node in each.nodes for each in all_of))
 
 
 class Scope(NamedTuple):
@@ -62,7 +98,7 @@ def complete_r(topology: Topology, keyspace: Keyspace) -> int:
 
 def quorums(
     topology: Topology, replicas: Sequence[int], scope: Scope, global_needed: int
-) -> tuple[Quorum, ...]:
+) -> Quorums:
     """Return the quorums that a request must all meet among the replicas of a preference list.
 
     The first quorum includes the nodes of all others. `global_needed` is the keyspace's r or w,
@@ -101,17 +137,13 @@ def region_quorums(topology: Topology, replicas: Sequence[int]) -> dict[str, Quo
     return found
 
 
-def read_quorums(
-    topology: Topology, partition: int, keyspace: Keyspace, scope: Scope
-) -> tuple[Quorum, ...]:
+def read_quorums(topology: Topology, partition: int, keyspace: Keyspace, scope: Scope) -> Quorums:
     """Return the quorums of a read. The first has all the replicas that the read may count."""
     scope = Scope(scope.region, scope.level or keyspace.consistency, min(scope.needed, keyspace.n))
     return quorums(topology, topology.owner_numbers[partition][: keyspace.n], scope, keyspace.r)
 
 
-def write_quorums(
-    topology: Topology, partition: int, keyspace: Keyspace, scope: Scope
-) -> tuple[Quorum, ...]:
+def write_quorums(topology: Topology, partition: int, keyspace: Keyspace, scope: Scope) -> Quorums:
     """Return the quorums of a write, beginning with those of the replicas that reads use.
 
     While the partition moves, or the keyspace's n, w or level changes, they include both the old

@@ -54,8 +54,7 @@ from kvnode.core.quorum.internal_requests import INTERNAL
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import CLIENT_SCAN_TAG
-from kvnode.core.ring.counting import are_met
-from kvnode.core.ring.quorums import Quorum, Scope, read_quorums
+from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.scan.merging import count_agreed, merge, merge_records
 from kvnode.core.scan.page import PagePart, ScanPage

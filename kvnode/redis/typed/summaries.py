@@ -14,8 +14,7 @@ from typing import Any, Final
 
 from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import encode_key
-from kvnode.core.ring.counting import are_met
-from kvnode.core.ring.quorums import Quorum, quorums
+from kvnode.core.ring.quorums import Quorum, are_met, quorums
 from kvnode.core.summaries.summary import Answer, PlaceOf, Question
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import Reply

@@ -19,8 +19,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import Failure
-from kvnode.core.ring.counting import are_met
-from kvnode.core.ring.quorums import Quorum, majority, write_quorums
+from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
 from kvnode.core.writes.increment import Increment
 from kvnode.redis.procedures.steps import Steps, execute, sleep

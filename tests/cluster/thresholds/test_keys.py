@@ -96,7 +96,6 @@ def check_listings(rig: Rig, name: bytes, *, r: int) -> None:
     "kvnode.core.keyspace_cleanup._SLICE",
     "kvnode.core.keyspace_cleanup._SLICE_BUSY",
     "kvnode.core.quorum.write_coordinator._BATCH_MAX",
-    "kvnode.core.reaping.reaper._AT_ONCE",
     "kvnode.core.reaping.reaper._LINES",
     "kvnode.core.reaping.reaper._SLICE",
     "kvnode.core.reaping.reaper._SLICE_BUSY",

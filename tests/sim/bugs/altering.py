@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvnode.core import node as core
-from kvnode.core.quorum.operations import Operations
+from kvnode.core.quorum import routes
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
+from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Keyspace, Topology, TransferStage
 from tests.sim.bugs.planted import Place, mutant
 
@@ -47,7 +48,11 @@ def _copies_go_while_who_stays_is_in_doubt() -> Sequence[Place]:
 @mutant("writes use only the old quorum sizes", breaks="1-a-slot-counts-once")
 def _writes_go_by_one_set_of_numbers() -> Sequence[Place]:
     """While n changes, a write waits only for the old quorum."""
-    return [(Operations, "_joint_quorum", lambda self, partition, write: ())]
+
+    def broken(topology, partition, keyspace, scope):
+        return (Quorum(topology.holders(partition, keyspace.copies), scope.needed or keyspace.w),)
+
+    return [(routes, "write_quorums", broken)]
 
 
 @mutant("a misrouted write stored", breaks="10-only-owners-hold")

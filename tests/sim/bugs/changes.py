@@ -13,27 +13,26 @@ from kvnode.core.messages import (
 )
 from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.paxos.proposer import Proposer
-from kvnode.core.quorum import write_quorums
+from kvnode.core.quorum import write_coordinator, write_op
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write_quorums import JointQuorum
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.ring.ballots import NO_ROUND, Ballot
+from kvnode.core.ring.quorums import Quorums, lacking
 from kvnode.core.ring.topology import TransferStage
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.resolve import Decision
-from tests.sim.bugs.planted import Place, everywhere, mutant
+from tests.sim.bugs.planted import Place, mutant
 
 
 @mutant("writes ignore the pending replicas", breaks="1-a-slot-counts-once", seed=24)
 def _pending_replicas_ignored() -> Sequence[Place]:
     """During rebalancing, a write waits only for a quorum of the replicas that serve reads."""
-    lacking = write_quorums.lacking
 
-    def broken(rows: JointQuorum, slots: Collection[NodeNumber], w: int) -> int:
-        return lacking(rows[:1], slots, w)
+    def broken(rows: Quorums, slots: Collection[NodeNumber]) -> int:
+        return lacking(rows[:1], slots)
 
-    return everywhere(lacking, broken)
+    return [(module, "lacking", broken) for module in (write_op, write_coordinator)]
 
 
 @mutant("responses counted under an old topology", breaks="1-a-slot-counts-once", seed=66)

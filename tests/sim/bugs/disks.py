@@ -203,9 +203,11 @@ def _discarded_clock_waives() -> Sequence[Place]:
         discarded.add((self.actor, self.trees.partition_of(key)))
         note_lost(self, key)
 
-    def broken(self: Coordinator, origin: int, request: ClientGet, *more: Any) -> None:
+    def broken(
+        self: Coordinator, origin: int, request: ClientGet, *more: Any, **options: Any
+    ) -> None:
         if (self._replica.actor, self._replica.trees.partition_of(request.key)) in discarded:
             request = request._replace(seen=NOTHING_SEEN)
-        start_read(self, origin, request, *more)
+        start_read(self, origin, request, *more, **options)
 
     return [(RecordStore, "note_lost", noting), (Coordinator, "_start_read", broken)]

@@ -12,7 +12,7 @@ from kvnode.core.journal.expiry import ExpiryScan
 from kvnode.core.journal.handoff import JournalHandoff
 from kvnode.core.journal.subscriptions import is_in_shard
 from kvnode.core.messages import WriteKind
-from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.quorum import routes
 from kvnode.core.quorum.strict_read import StrictRead, source_quorums
 from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.journal_origin import JournalOrigin
@@ -146,12 +146,8 @@ def _backfill():
 
 
 def _with_quorums(choose):
-    start = Coordinator._start_strict
-
-    def weakened(coordinator, origin, get, request, quorums):
-        start(coordinator, origin, get, request, choose(quorums))
-
-    return [(Coordinator, "_start_strict", weakened)]
+    find = routes.strict_quorums
+    return [(routes, "strict_quorums", lambda *arguments: tuple(choose(find(*arguments))))]
 
 
 @mutant("feed reads one replica", breaks="15-never-back")

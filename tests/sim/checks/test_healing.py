@@ -9,7 +9,6 @@ import pytest
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import Instant
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.settings import Limits
 from tests.sim.checks import healing
@@ -78,7 +77,7 @@ def test_final_read_that_discovers_damage_is_retried_after_the_repair(seed: int)
 
     class Finding(FakeReader):
         def get(self, key: bytes, **how: Any) -> Read:
-            incarnation.integrity.recovery.recovered += outcomes[-1] == FAILED
+            incarnation.integrity.recovered += outcomes[-1] == FAILED
             return Read(NAME, 0, outcomes.pop(), b"a")
 
     read_in_full(cluster, cast("list[Client]", [Finding(b"a"), FakeReader(b"a")]), "default", b"k")
@@ -89,7 +88,7 @@ def test_final_read_is_retried_while_earlier_damage_is_being_repaired(seed: int)
     cluster, outcomes = Cluster(seed), [OK, FAILED]
     host = cluster.hosts[cluster.owners(NAME)[0]]
     assert host.incarnation is not None
-    host.incarnation.integrity.recovery.on_damage(NAME, Instant(0))
+    host.incarnation.integrity.on_found([NAME], ())
     host.wake()
 
     class Waiting(FakeReader):
@@ -98,7 +97,7 @@ def test_final_read_is_retried_while_earlier_damage_is_being_repaired(seed: int)
 
     read_in_full(cluster, cast("list[Client]", [Waiting(b"a"), FakeReader(b"a")]), "default", b"k")
     assert not outcomes
-    assert host.incarnation.integrity.recovery.recovered == 1
+    assert host.incarnation.integrity.recovered == 1
 
 
 def test_first_of_the_two_final_reads_may_repair(seed: int) -> None:

@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvnode.core.keys import Partition
-from kvnode.core.ring.counting import are_met, sources_to_catch_up
+from kvnode.core.ring.counting import sources_to_catch_up
+from kvnode.core.ring.quorums import are_met
 from kvnode.core.ring.topology import Keyspace, Topology, TransferStage
 
 

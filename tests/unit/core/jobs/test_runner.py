@@ -80,8 +80,8 @@ def test_durable_requests_wait_for_the_sync(durable):
     assert ([*out.held_peers], [*out.peers]) == (([2], []) if durable else ([], [2]))
 
 
-@pytest.mark.parametrize("one", [Ask({}, SECOND_US), Together([])])
-def test_a_step_without_participants_ends_at_once(one):
+@pytest.mark.parametrize("one", [Ask({}, SECOND_US), Ask({2: REQUEST}, 0), Together([])])
+def test_a_step_with_nothing_to_wait_for_ends_at_once(one):
     rig = TaskRig()
     rig.start(step(one))
     assert len(rig.results[None]) == 0

@@ -94,16 +94,16 @@ def test_consecutive_ids_never_wrap_within_a_batch() -> None:
     assert [ops.take_id(3), ops.take_id()] == [1, 4]
 
 
-@pytest.mark.threshold("kvnode.core.quorum.operations._ROUTES_MAX", lowered=True)
+@pytest.mark.threshold("kvnode.core.quorum.routes._ROUTES_MAX", lowered=True)
 def test_route_cache_is_bounded_and_follows_the_topology(monkeypatch) -> None:
-    monkeypatch.setattr("kvnode.core.quorum.operations._ROUTES_MAX", 2)
+    monkeypatch.setattr("kvnode.core.quorum.routes._ROUTES_MAX", 2)
     ops = operations()
-    first = ops.route(put())
-    assert ops.route(put()) is first
-    assert [ops.route(put(w=w)).batch[-1] for w in (1, 2, 3, 1)] == [1, 2, 3, 1]
-    assert len(ops._routes) <= 2
+    first = ops.routes.of_write(put())
+    assert ops.routes.of_write(put()) is first
+    assert [ops.routes.of_write(put(w=w)).batch[-1] for w in (1, 2, 3, 1)] == [1, 2, 3, 1]
+    assert len(ops.routes._writes) <= 2
     ops._replica.follow(topology(3))
-    assert set(ops.route(put(w=1)).holders) == {1, 2, 3}
+    assert set(ops.routes.of_write(put(w=1)).holders) == {1, 2, 3}
 
 
 # ---- reachability --------------------------------------------------------------------------------
@@ -175,14 +175,14 @@ def altering(now: ReplicationSettings, stage: TransferStage = TransferStage.FILL
 def test_write_must_satisfy_both_old_and_new_replication_settings() -> None:
     ops = altering(ReplicationSettings(5, 3, 3))
     request = ops.with_current_keyspace(put())
-    three, five = ops.route(request).joint
+    three, five = ops.routes.of_write(request).quorums
     assert (three.needed, len(three.nodes), five.needed, len(five.nodes)) == (2, 3, 3, 5)
-    assert five.nodes[:3] == three.nodes == ops.owners(KEY, 3)
-    assert [row.needed for row in ops.route(request._replace(w=1)).joint] == [1, 1], (
+    assert {*five.nodes} > {*three.nodes} == {*ops.owners(KEY, 3)}
+    assert [row.needed for row in ops.routes.of_write(request._replace(w=1)).quorums] == [1, 1], (
         "it was asked for less"
     )
-    assert [row.needed for row in ops.route(request._replace(w=3)).joint] == [3, 3]
-    assert operations().route(put()).joint == ()
+    assert [row.needed for row in ops.routes.of_write(request._replace(w=3)).quorums] == [3, 3]
+    assert operations().routes.of_write(put()).quorums == (three,)
 
 
 def test_request_is_adjusted_to_the_current_replication_settings() -> None:
@@ -220,5 +220,5 @@ def test_route_has_no_slot_for_a_lost_replica_without_a_replacement() -> None:
     ops = operations()
     lists = tuple((first, VACANT, third) for first, _, third, *_ in CLUSTER.owner_numbers)
     ops._replica.follow(replace(CLUSTER, owner_numbers=lists))
-    assert len(ops.route(put()).holders) == 2
+    assert len(ops.routes.of_write(put()).holders) == 2
     assert VACANT not in ops.holders(KEY, 3)

@@ -9,9 +9,8 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import by_need, lacking
 from kvnode.core.replica.replica import AppliedWrite
-from kvnode.core.ring.quorums import Quorum
+from kvnode.core.ring.quorums import Quorum, by_need, lacking
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
     KEY,
@@ -27,7 +26,7 @@ MINE = version("a1", ms=5)
 
 
 def write(w: int = 2, count: int = 1) -> WriteOp:
-    op = WriteOp(0, OWNERS, (), started_us=NOW, epoch=1)
+    op = WriteOp(0, OWNERS, (Quorum(OWNERS, w),), started_us=NOW, epoch=1)
     op.id = 10
     op.writes = [put(w=w, id=number) for number in range(count)]
     op.applied = [AppliedWrite(encode(KEY, record(MINE)), WriteKind.WRITE, 0, None)] * count
@@ -184,8 +183,7 @@ def test_write_waits_until_all_returned_states_are_merged() -> None:
 
 def test_each_quorum_of_a_joint_quorum_needs_its_own_w() -> None:
     rows = (Quorum((1, 2, 3), 2), Quorum((1, 2, 3, 4, 5), 3))
-    assert lacking(rows, (1, 2), 2) == 1
-    assert lacking(rows, (1, 4, 5), 2) == 1
-    assert lacking(rows, (1, 2, 5), 2) == 0
-    assert (lacking((), (1,), 2), lacking((), (1, 2, 3), 2)) == (1, 0)
+    assert lacking(rows, (1, 2)) == 1
+    assert lacking(rows, (1, 4, 5)) == 1
+    assert lacking(rows, (1, 2, 5)) == 0
     assert by_need(rows, (4, 1, 5, 2)) == [1, 2, 4, 5]

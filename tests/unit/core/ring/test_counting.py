@@ -8,8 +8,9 @@ import pytest
 
 from kvnode.core.keys import Partition
 from kvnode.core.ring.changes import AlterKeyspace, RemoveRegion, changed
-from kvnode.core.ring.counting import are_met, holders_before_drop
+from kvnode.core.ring.counting import holders_before_drop
 from kvnode.core.ring.keyspaces.comparisons import has_compared_enough
+from kvnode.core.ring.quorums import are_met
 from kvnode.core.ring.topology import Consistency, Topology, Transfer, TransferStage
 from tests.support.core.topologies import born_in_regions, seen
 
