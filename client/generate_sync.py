@@ -26,6 +26,7 @@ SOURCES = (
     "_admin/async_convergence_api.py",
     "_admin/async_status_api.py",
     "_admin/async_users_api.py",
+    "_api/async_cache_miss.py",
     "_api/async_caching.py",
     "_api/async_claims.py",
     "_api/async_collection.py",

@@ -94,6 +94,8 @@ class FeatureLevel(IntEnum):
     """Needs no regular heartbeats from every peer (kvnode.core.liveness.detector)."""
     TOKEN_RANGES = V0_5
     """Coordinates scans of a range of tokens (kvnode.runtime.clients.scans)."""
+    ABSENT_DELETES = V0_5
+    """Accepts a conditional delete of an absent key (kvnode.redis.values.rewrites)."""
 
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""

@@ -1,7 +1,8 @@
 """Overfills an evicting keyspace between the steps, and checks what reads find there.
 
-A key must be absent or have its latest value, and a hash must be absent or have all its fields. The
-keyspace is not in the layout, so no step uses it, and it changes no seed's sequence.
+A key must be absent or have its latest value, and a hash must be absent or have all its fields. A
+result of `get_or_set` must not undo a write that was made during its computation. The keyspace is
+not in the layout, so no step uses it, and it changes no seed's sequence.
 """
 
 from __future__ import annotations
@@ -49,6 +50,8 @@ class Cache:
             self._check(zip(keys, values, strict=True))
             if not self._world.layout.impaired and next(self._steps) % _STEPS_PER_HASH == 0:
                 self._use_a_hash()
+            if not self._world.layout.impaired:
+                self._race_a_miss()
 
     def compare(self) -> None:
         """Check all keys of a healthy cluster, and wait until their size is near the limit."""
@@ -82,6 +85,28 @@ class Cache:
         if size not in (0, _FIELDS):
             raise Failure("half a command", f"a cached hash has {size} of its {_FIELDS} fields")
         self._world.notes["cached hashes compared"] += 1
+
+    def _race_a_miss(self) -> None:
+        """Delete or put a key while another client computes it. The result must not be stored."""
+        number, other = next(self._numbers), self._space("admin")
+        key = b"miss%d" % number
+
+        def compute() -> bytes:
+            if self._random.random() < 0.5:
+                other.delete(key)
+            else:
+                self._uncertain.add((key, number))
+                other.put(key, b"%*d" % (_VALUE_BYTES, number))
+            return b"0"
+
+        try:
+            self._space(_CLIENT).get_or_set(key, compute)
+            self._check([(key, other.get(key))])
+        except kvclient.KVError as error:
+            if not is_transient(error):
+                raise
+            return
+        self._world.notes["cache misses invalidated"] += 1
 
     def _space(self, client: str):
         return self._world.clients.get(client).keyspace(KEYSPACE)

@@ -438,9 +438,11 @@ class AsyncLease:
         request = conditions.request_for(
             Action.PUT, absent=not state.version, version=state.version or None, exclusive=True
         )
-        return conditions.put(
+        put = conditions.put(
             self._keyspace, self._name, request, state.encode(), ttl_s, keep_ttl=keep_ttl
         )
+        put.is_lock = True
+        return put
 
     def _removal(self, seen: LockState) -> ConditionalOperation:
         """Build the write that removes this lease from the key, and passes its turn on."""

@@ -3,78 +3,41 @@
 """`get_or_set`, which keeps callers that miss the same key from all computing its value.
 
 The caller that computes holds a lock. The others do not queue for it, because they want the value,
-and would get it one at a time. They poll the key and the lock instead.
+and would get it one at a time. They poll the key and the lock instead. The requests of one call are
+in `kvclient._api.cache_miss`.
 
 Invariants:
 - The lock only saves work. If the cluster cannot grant it or store the value, the call succeeds.
-- A caller that does not hold the lock after computing keeps a value that it finds in the key.
+- A waiter gets a value only by reading the key, so it never gets a result that was invalidated.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
-from hashlib import blake2b
 from random import SystemRandom
 from time import monotonic
 
 from kvclient._api.background import Compute, result_of, sleep
-from kvclient._api.lease import Lease
-from kvclient._base.key_names import Entry
+from kvclient._api.cache_miss import CacheMiss
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.connection import Connection
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
-from kvclient.bounds import KEY_BYTES
-from kvclient.errors import (
-    InvalidRequest,
-    LockLost,
-    LockTimeout,
-    Overloaded,
-    StorageFull,
-    Timeout,
-    Unavailable,
-    Uncertain,
-)
+from kvclient.errors import InvalidRequest
 
 _FIRST_POLL_S, _LONGEST_POLL_S = 0.01, 0.25
 """The limits of a waiter's pause, which doubles after each poll."""
-_LOCK_SUFFIX = b":get_or_set"
+_HOLDERS_MAX = 2
+"""How many computations a caller waits for. One that stores nothing causes no stampede, but if
+the next stores nothing either, the callers would otherwise compute one after another.
+"""
 
-log = logging.getLogger("kvclient")
 _random = SystemRandom()
-
-
-def _lock_name(collection: bytes, key: bytes) -> Entry:
-    """Return the name of a key's lock.
-
-    It is in a collection of its own, so scans of the cached keys do not meet it. That collection's
-    name begins like the key or its collection, so a right for a prefix covers both.
-    """
-    digest = blake2b(repr((collection, key)).encode(), digest_size=16).hexdigest().encode()
-    prefix = (collection or key)[: KEY_BYTES - len(_LOCK_SUFFIX) - len(digest)]
-    return Entry(prefix + _LOCK_SUFFIX, digest)
-
-
-@contextmanager
-def _optional(step: str) -> Iterator[None]:
-    """Log and skip a step that fails because of the cluster's state."""
-    try:
-        yield
-    except (LockLost, Overloaded, StorageFull, Timeout, Unavailable, Uncertain) as error:
-        fields = {"step": step, "reason": str(error)}
-        log.warning("get_or_set_degraded: %s failed: %s", step, error, extra=fields)
 
 
 class Caching(KeyspaceView[Connection]):
     """The method `get_or_set` of keyspaces and collections."""
-
-    get: Callable[..., bytes | None]
-    put: Callable[..., object]
 
     def get_or_set(
         self,
@@ -89,8 +52,9 @@ class Caching(KeyspaceView[Connection]):
         """Return a key's value. If the key is absent, compute the value and store it.
 
         Of the callers that miss at once, in any process, one computes and the others wait. If that
-        one fails or dies, another takes over. If the cluster is unavailable or the keyspace is
-        full, each caller computes, and gets its value even if that cannot be stored.
+        one fails or dies, another takes over, and after that all compute at once. The result is not
+        stored if the key is put or deleted meanwhile. A caller gets its result even if the cluster
+        is unavailable or refuses to store it.
 
         Args:
             key: The key, as str or bytes.
@@ -100,72 +64,42 @@ class Caching(KeyspaceView[Connection]):
             lease: Seconds or a timedelta after which others take over if this caller dies. The
                 lease is renewed while `compute` runs.
             wait: Seconds or a timedelta to wait for other callers, before this one computes too.
-            timeout: Seconds for each request. Defaults to the client's timeout.
+            timeout: Seconds for each request, and for all those that fail together. Defaults to
+                the client's timeout.
 
         Returns:
             The stored or computed value.
 
         Raises:
-            InvalidRequest: An argument or the computed value is invalid.
-            PermissionDenied: The user may not read the key, or may not write it after a miss.
+            InvalidRequest: An argument is invalid.
+            PermissionDenied: The user may not read the key.
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
-            KVError: Any other lasting failure, such as an unknown keyspace.
+            KVError: Any other lasting failure of the read, such as an unknown keyspace.
         """
         validation.require_callable("compute", compute)
-        validation.ttl_milliseconds(ttl)
+        ttl_ms = validation.ttl_milliseconds(ttl)
         try:
             lease_s = conditions.lease_seconds(lease)
         except (InvalidRequest, TypeError) as error:
             message = f"lease must be a positive, finite duration, got {lease!r}"
             raise type(error)(message) from None
-        until = monotonic() + conditions.wait_seconds(wait)
-        read = partial(self._read_cached, key, timeout)
-        held, pause_s = None, _FIRST_POLL_S
-        with _optional("lock"):
-            while True:
-                if (found := read()) is not None:
-                    return found
-                held = self._try_lock(key, lease_s, timeout)
-                if held is not None or (left_s := until - monotonic()) <= 0:
-                    break
-                sleep(min(left_s, _random.uniform(pause_s / 2, pause_s)))
-                pause_s = min(2 * pause_s, _LONGEST_POLL_S)
+        until, pause_s = monotonic() + conditions.wait_seconds(wait), _FIRST_POLL_S
+        name = validation.get(self._name, key, None, collection=self._collection).key
+        timeout_s = validation.timeout_seconds(timeout, self._connection.timeout_s)
+        miss = CacheMiss(self._connection, self._name, name, self._session, timeout_s)
         try:
-            # The previous holder may have stored the value since the last read.
-            if held is not None and (found := read()) is not None:
+            # The key is read again under the lock, because the last holder may just have stored it.
+            while (found := miss.read()) is None and miss.may_store and not miss.has_lock:
+                if miss.must_wait(lease_s):
+                    if len(miss.holders) > _HOLDERS_MAX or (left_s := until - monotonic()) <= 0:
+                        break
+                    sleep(min(left_s, _random.uniform(pause_s / 2, pause_s)))
+                    pause_s = min(2 * pause_s, _LONGEST_POLL_S)
+                elif not miss.has_lock:
+                    break
+            if found is not None:
                 return found
-            value = validation.value_bytes(result_of(compute))
-            with _optional("store"):
-                is_holder = held is not None and held.remaining > 0
-                if not is_holder and (found := self.get(key, timeout=timeout)) is not None:
-                    return found
-                self.put(key, value, ttl=ttl, timeout=timeout)
-            return value
+            miss.watch()
+            return miss.store(validation.value_bytes(result_of(compute)), ttl_ms)
         finally:
-            if held is not None:
-                with _optional("release"):
-                    held.release()
-
-    def _read_cached(self, key: Key, timeout: float | None) -> bytes | None:
-        """Return a key's value, or None if it is absent or cannot be read now."""
-        with _optional("read"):
-            if (found := self.get(key, timeout=timeout)) is not None:
-                return found
-        return None
-
-    def _try_lock(self, key: Key, lease_s: float, timeout: float | None) -> Lease | None:
-        """Take the lock for computing a key, or return None if another caller holds it."""
-        name = _lock_name(self._collection, validation.key_bytes(key))
-        lock = Lease(
-            self._connection,
-            self._name,
-            name,
-            None,
-            ttl=lease_s,
-            wait=0,
-            renew=True,
-            timeout=timeout,
-        )
-        with suppress(LockTimeout):
-            return lock.acquire()
-        return None
+            miss.close()

@@ -104,7 +104,7 @@ class TypedKeys(TypedItemAccess[T]):
             ttl: The TTL of a computed value, as for `put`.
             lease: Seconds or a timedelta after which others take over if this caller dies.
             wait: Seconds or a timedelta to wait for other callers, before this one computes too.
-            timeout: Seconds for each request.
+            timeout: Seconds for each request, and for all those that fail together.
 
         Returns:
             The value as a `get` would decode it, even if this caller has computed it.

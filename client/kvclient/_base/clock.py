@@ -94,6 +94,11 @@ class HybridClock:
         """Whether a node has reported the time at least once."""
         return self._until > 0
 
+    @property
+    def max_skew_ms(self) -> int:
+        """How far, in ms, the cluster allows clocks to differ."""
+        return self._max_skew_ms
+
     def set_max_skew(self, skew_ms: float) -> None:
         """Set how far, in ms, a timestamp may be ahead of the nodes' wall-clock time."""
         self._max_skew_ms = int(skew_ms)

@@ -123,6 +123,12 @@ class AsyncConnection(AsyncConnectionBase):
     def _loop_time(self) -> float:
         return asyncio.get_running_loop().time()
 
+    @property
+    def max_skew_ms(self) -> int:
+        """The cluster's `max_skew_ms`. The client must be connected."""
+        assert self.cluster is not None
+        return self.cluster.engine.clock.max_skew_ms
+
     def wall_ms(self) -> int:
         """Return the cluster's wall-clock time in ms since 1970. The client must be connected."""
         assert self.cluster is not None

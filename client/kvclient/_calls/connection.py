@@ -173,6 +173,11 @@ class Connection(ConnectionBase):
     def _loop_time(self) -> float:
         return self.thread.loop.time()
 
+    @property
+    def max_skew_ms(self) -> int:
+        """The cluster's `max_skew_ms`."""
+        return self.cluster.engine.clock.max_skew_ms
+
     def wall_ms(self) -> int:
         """Return the cluster's wall-clock time in ms since 1970."""
         return self.cluster.engine.clock.wall_ms(self.thread.loop.time())

@@ -27,6 +27,7 @@ from kvproto.conditional import (
     Verdict,
     encode_request,
 )
+from kvproto.reserved import LOCK_WRITE_MARK
 
 FORGOTTEN = (
     "an earlier attempt of this write may have been applied, and the key no longer has a record of "
@@ -58,7 +59,7 @@ class ConditionalOperation(Operation):
             to leave the request's TTL as it is.
     """
 
-    __slots__ = ("_doubtful", "expires_at_ms", "request", "result")
+    __slots__ = ("_doubtful", "expires_at_ms", "is_lock", "request", "result")
 
     def __init__(
         self, keyspace: str, key: Name, request: ConditionalRequest, *, expires_at_ms: int = 0
@@ -68,6 +69,8 @@ class ConditionalOperation(Operation):
         super().__init__(keyspace, key, kind, value=encode_request(request))
         self.request = request
         self.expires_at_ms = expires_at_ms
+        self.is_lock = False
+        """Whether the write id gets the mark that protects a lock from eviction."""
         self.result: ConditionalResult | None = None
         """The final result, if the operation finished without an error. It is never FORGOTTEN."""
         self._doubtful: tuple[NodeConnection, ...] = ()
@@ -79,6 +82,7 @@ class ConditionalOperation(Operation):
             self.keyspace, self.key, self.request, expires_at_ms=self.expires_at_ms
         )
         again.write_id, again.timestamp = self.write_id, self.timestamp
+        again.is_lock = self.is_lock
         again.tries, again.may_have_applied = 1, True
         return again
 
@@ -89,6 +93,8 @@ class ConditionalOperation(Operation):
 
     def begin_attempt(self) -> None:
         """Encode the request for the next attempt, which `tries` does not count yet."""
+        if self.is_lock:
+            self.write_id = LOCK_WRITE_MARK + self.write_id[len(LOCK_WRITE_MARK) :]
         is_first = self.tries == 0
         if is_first != self.request.is_first:
             self._set_request(self.request._replace(is_first=is_first))

@@ -8,6 +8,7 @@ add that to `kvclient._calls.responses`.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Final
 
 from kvproto import kv_pb2 as pb
@@ -47,13 +48,21 @@ class Kind:
     follows_session: bool = True
 
 
+@cache
+def optional(kind: Kind) -> Kind:
+    """Return the variant of a kind that fails as soon as a node misses its quorum."""
+    return replace(kind, name=f"optional {kind.name}", is_optional=True)
+
+
 GET: Final = Kind("get", is_put=False, is_write=False, has_ttl=False, may_restamp=False)
 PUT: Final = Kind("put")
 DELETE: Final = Kind("delete", flag=pb.PUT_DELETE, has_ttl=False)
-OPTIONAL_GET: Final = replace(GET, name="optional get", is_optional=True)
+OPTIONAL_GET: Final = optional(GET)
 SESSIONLESS_GET: Final = replace(OPTIONAL_GET, name="sessionless get", follows_session=False)
 MERGEABLE_PUT: Final = replace(PUT, name="mergeable put", is_mergeable=True)
 MERGEABLE_DELETE: Final = replace(DELETE, name="mergeable delete", is_mergeable=True)
+FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False)
+"""The put of a value that `get_or_set` has computed. See `kvproto.fills`."""
 TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH, is_recent=True)
 INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
 """A caller's increment. It is not sent itself, but added to its counter's next `COUNTER_TOTAL`."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt
 from kvclient._routing.conditional import ConditionalOperation
+from kvclient._routing.kinds import FILL
 from kvclient._routing.operation import PUT_EXPLICIT, Operation
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
@@ -66,6 +67,8 @@ class OperationPreparer:
                 operation.write_id = mergeable_id(operation.write_id)
             if operation.ttl_ms or operation.keyspace in self._router.default_ttl_ms:
                 self.set_expiry(operation, now)
+        elif operation.kind is FILL:
+            self.set_expiry(operation, now)
         if type(operation) is ConditionalOperation:
             operation.set_ttl(self._clock.wall_ms(now))
 

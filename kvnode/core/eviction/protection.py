@@ -1,7 +1,8 @@
 """Recognizes held locks and sequences, which are never evicted.
 
-Clients build both from conditional writes, and released clients do not mark them. They are
-therefore recognized by what those writes leave in the record.
+Clients build both from conditional writes, so both are recognized by the receipts of those writes.
+The write id of a lock has a mark. Clients before 0.5.0 set none, so an unmarked record is a lock if
+its value looks like one.
 """
 
 from __future__ import annotations
@@ -10,16 +11,19 @@ import re
 
 from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.paxos_note import is_proposal, paxos_note_of
-from kvnode.core.versions.receipts import has_put
+from kvnode.core.versions.receipts import has_put, writer_of
+from kvnode.core.versions.record import only_extension
+from kvproto.reserved import LOCK_WRITE_MARK
 
-_LOCK = re.compile(rb"[^:]{0,255}:\d+:[0-9a-f]{32}(?:\Z| waiters:)| waiters:")
+_UNMARKED_LOCK = re.compile(rb"[^:]{0,255}:\d+:[0-9a-f]{32}(?:\Z| waiters:)| waiters:")
 """The start of a lock's value, with a holder or reserved (kvclient._calls.lock_state)."""
 _NUMBER = re.compile(rb"-?\d{1,19}")
 
 
-def may_be_protected(value: bytes) -> bool:
-    """Return whether a value looks like a lock or a sequence, so that its record must decide."""
-    return bool(_LOCK.match(value) or _NUMBER.fullmatch(value))
+def may_be_protected(data: bytes) -> bool:
+    """Return whether a verified record may hold a conditional write, and so must be decoded."""
+    extension = only_extension(data)
+    return extension is None or is_proposal(extension)
 
 
 def is_protected(record: Record, now_ms: int) -> bool:
@@ -32,7 +36,10 @@ def is_protected(record: Record, now_ms: int) -> bool:
 
 
 def _is_lock(version: Version) -> bool:
-    return bool(version.expires_ms and _LOCK.match(version.value))
+    if not version.expires_ms:
+        return False
+    write_id = writer_of(paxos_note_of(version.extension).receipts, version.timestamp)
+    return write_id.startswith(LOCK_WRITE_MARK) or bool(_UNMARKED_LOCK.match(version.value))
 
 
 def _is_sequence(version: Version) -> bool:

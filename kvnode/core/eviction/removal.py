@@ -36,6 +36,7 @@ from kvnode.core.replica.record_sizes import value_size
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Record, covers
+from kvnode.core.versions.fills import superseded_below
 from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER
@@ -197,7 +198,8 @@ class Remover:
             return Write(key, Delete(), record.context, max(self._now(), newest.timestamp + 1))
         # With the value's own timestamp, the tombstone supersedes just what the value did, and is
         # older than any later write.
-        return Write(key, Delete(newest.is_explicit), record.context, newest.timestamp)
+        below = superseded_below(newest)
+        return Write(key, Delete(not below), record.context, below or newest.timestamp)
 
     def _now(self) -> int:
         return self._replica.clock.tick(self._replica.wall_ms)

@@ -123,7 +123,7 @@ class Sample:
             if owner := self._found.get(StorageKey(key[: sort_part_at(key)])):
                 self._found[owner.key] = owner._replace(size=owner.size + size)
             return
-        if plain is None or may_be_protected(plain.value):
+        if plain is None or may_be_protected(data):
             record = decode(key, data)
             if is_protected(record, now_ms):
                 return

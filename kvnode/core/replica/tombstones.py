@@ -43,6 +43,7 @@ from kvnode.core.versions.duplicates import (
     is_replaced_by,
 )
 from kvnode.core.versions.dvvset import Record, Version
+from kvnode.core.versions.fills import superseded_below
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, absent_from, decode, has_typed_version
 from kvnode.core.versions.types.table import cleanup_due, is_convergent
@@ -84,7 +85,7 @@ class ReapedRecord(NamedTuple):
 
         `before` is the entry from an earlier purge of the same key, if any. It is merged in.
         """
-        stamps = [version.timestamp for version in versions if not version.is_explicit]
+        stamps = [*map(superseded_below, versions)]
         writes = [one for version in versions for one in _gone_with(version)]
         older = [version.extension for version in versions]
         if before is not None:

@@ -1,12 +1,13 @@
 """The changes to a key's record: merging two replicas' states, applying a write, and pruning.
 
-Each change starts from the causal rules of kvnode.core.versions.dvvset, and adds four others:
+Each change starts from the causal rules of kvnode.core.versions.dvvset, and adds five others:
 
 - A plain put (one without an explicit context) also supersedes versions with older timestamps.
 - A version created by a touch (kvnode.core.versions.touch_note) is superseded together with the
   version that it renewed.
 - Of the proposals of conditional writes (kvnode.core.versions.paxos_note), only the one with the
   highest ballot survives.
+- A computed value of a cache (kvnode.core.versions.fills) yields to a write since its miss.
 - A value type (kvnode.core.versions.types) has the last word on which of its versions survive.
 
 Invariants:
@@ -34,6 +35,7 @@ from kvnode.core.versions.dvvset import (
     survivors,
     with_event,
 )
+from kvnode.core.versions.fills import drop_invalidated
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.paxos_note import keep_highest_ballot
 from kvnode.core.versions.touch_note import is_touched, keep_latest_touch, note_of
@@ -53,6 +55,7 @@ def sync(left: Record, right: Record) -> Record:
                 kept.pop(version.dot, None)
     if len(kept) > 1:
         keep_highest_ballot(kept)
+        drop_invalidated(kept)
     held, votes = (*left.versions, *right.versions), (*left.votes, *right.votes)
     # Only a replica that has purged the key reports a context without any versions. That is the one
     # case in which a context supersedes the versions of a CRDT.
@@ -80,6 +83,8 @@ def put(record: Record, version: Version, *, seen: Context, holds_all: bool = Tr
     }
     kept = {old.dot: old for old in record.versions if old.write_id not in superseded}
     kept[version.dot] = version
+    if len(kept) > 1:
+        drop_invalidated(kept)
     supersede(kept, record.versions)
     return assemble(context, kept, record.votes)
 

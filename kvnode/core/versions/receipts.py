@@ -71,6 +71,12 @@ def latest_request(receipts: bytes) -> int:
     return max([fields[1] for fields in _RECEIPT.iter_unpack(receipts)], default=0)
 
 
+def writer_of(receipts: bytes, version: int) -> bytes:
+    """Return the write id of the operation that wrote this version, or b"" if it has no receipt."""
+    won = (Verdict.WON, version)
+    return next((one[0] for one in _RECEIPT.iter_unpack(receipts) if one[2:4] == won), b"")
+
+
 def has_put(receipts: bytes, version: int) -> bool:
     """Return whether a receipt shows that a put, and no ADD, wrote this version.
 

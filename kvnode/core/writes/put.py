@@ -10,7 +10,7 @@ have missed some of those increments, so it reads r replicas first.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -24,17 +24,31 @@ from kvnode.core.versions.duplicates import (
     identity_of,
     latest_of,
 )
-from kvnode.core.versions.dvvset import Context, Dot, Record, find_write, join
+from kvnode.core.versions.dvvset import Context, Dot, Record, Version, find_write, join
+from kvnode.core.versions.fills import is_invalidated
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.layout import EXPLICIT, TOMBSTONE
-from kvnode.core.versions.merge import newest_rival, put, replaced_at_put
+from kvnode.core.versions.merge import has_seen, newest_rival, put, replaced_at_put
 from kvnode.core.versions.record import EncodedChange, compiled, make_version
 from kvnode.core.versions.types.counter import COUNTER, CounterBase
 from kvnode.core.versions.types.table import type_of
 from kvnode.core.writes.counters import is_restart, known_count, merged_count, with_count
-from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
+from kvnode.core.writes.operation import (
+    Change,
+    ClientWrite,
+    InvalidWrite,
+    Operation,
+    Site,
+    WriteOutcome,
+)
 
 _put_encoded = compiled("apply_put")
+
+
+def _unseen(write: ClientWrite, record: Record) -> Iterator[Version]:
+    """Yield the versions, on this node or on those read first, that a write's context lacks."""
+    remote = () if write.remote is None else write.remote.record.versions
+    return (one for one in (*record.versions, *remote) if not has_seen(write.seen, one))
 
 
 class _Overwrite(Operation):
@@ -55,6 +69,8 @@ class _Overwrite(Operation):
         return None
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
+        if self.is_explicit and is_invalidated(write.write_id, _unseen(write, record)):
+            raise InvalidWrite("the key was written while its value was computed")
         if type_of(record) is COUNTER or (self.is_tombstone and is_restart(write)):
             return self._reset_counter(write, record, site)
         timestamp, seen = Timestamp(write.timestamp), write.seen

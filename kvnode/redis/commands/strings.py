@@ -348,7 +348,7 @@ def getset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 )  # fmt: skip
 def getdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Delete a key, and return its value."""
-    return _exchange(session, checked(arguments[1]), Condition.PRESENT, Update(None))
+    return _exchange(session, checked(arguments[1]), Condition.NONE, Update(None))
 
 
 @command(

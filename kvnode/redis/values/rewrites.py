@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
+from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import Failure
 from kvnode.core.ring.counting import are_met
 from kvnode.core.ring.quorums import Quorum, majority, write_quorums
@@ -128,7 +129,7 @@ def rewrite_record(
         seen = seen or (yield from read_latest(session, target))
         if (update := (yield from plan(seen))) is None:
             return False
-        if _changes_nothing(seen, update):
+        if _changes_nothing(seen, update) and not _needs_tombstone(session, target, seen):
             return True
         if seen.verdict is not Verdict.UNSUITABLE:
             seen = yield from _compare_and_set(session, target, seen, update)
@@ -164,6 +165,14 @@ def _remembering(plan: Plan) -> Plan:
 
 def _changes_nothing(seen: Decision, update: Update) -> bool:
     return seen.value is None and update.stored is None
+
+
+def _needs_tombstone(session: Session, target: Target, seen: Decision) -> bool:
+    """Return whether to write the delete of an absent key, which a `get_or_set` must notice."""
+    node = session.host.node
+    if target.member or seen.verdict is Verdict.UNSUITABLE:
+        return False
+    return not node.peer_levels.lacking(FeatureLevel.ABSENT_DELETES, node.topology.members)
 
 
 # ---- by Paxos --------------------------------------------------------------------------------

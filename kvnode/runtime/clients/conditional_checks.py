@@ -39,7 +39,7 @@ def _check_fields(request: ConditionalRequest) -> None:
     action, condition = request.action, request.condition
     if action is Action.READ and condition is not Condition.NONE:
         raise InvalidOperation(f"ACTION_READ takes no condition, got {_wire_name(condition)}")
-    if action is Action.DELETE and condition is Condition.ABSENT:
+    if action is Action.DELETE and condition is Condition.ABSENT and not request.is_raw:
         raise InvalidOperation("ACTION_DELETE can have no effect with the condition IF_ABSENT")
     for name, value, is_used in (
         ("value", request.value, action is Action.PUT),

@@ -28,6 +28,7 @@ from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 from kvproto.expiry import requested_expiry
+from kvproto.fills import floor_of
 from kvproto.parts import is_part_key
 from kvproto.timestamps import ms_of_hlc
 from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey
@@ -58,7 +59,10 @@ def restored_writes(request: kv_pb2.RestoreRequest, *, now_ms: int) -> tuple[lis
             Write(
                 request.keyspace,
                 MemberKey(entry.key) if is_member else entry.key,
-                _operation(version, has_siblings=len(versions) > 1),
+                # A fill with a context would be refused if the key has a newer version.
+                _operation(
+                    version, has_siblings=len(versions) > 1 and floor_of(version.write_id) is None
+                ),
                 entry.collection,
                 write_id=version.write_id,
                 timestamp=version.timestamp,

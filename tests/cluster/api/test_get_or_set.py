@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+import redis
 
-from tests.support.processes.nodes import environment
+from kvclient.testing import Cluster
+from tests.support.processes.nodes import environment, until, wait_for_topology
 
 CALLER = """
 import os, sys, kvclient
@@ -45,4 +49,94 @@ def test_one_waiting_process_computes_after_the_computing_one_is_killed(trio):
         results = {each.communicate(timeout=120)[0].strip() for each in waiters}
         assert results == {db.get("page:home")}
         assert db.get_count("page:computed") == 1
-        assert list(db.collections("page:")) == []
+
+
+INVALIDATIONS = {
+    "delete": (lambda other, _, key: other.delete(key), None),
+    "put": (lambda other, _, key: other.put(key, b"new"), b"new"),
+    "put_if": (lambda other, _, key: other.put_if(key, b"new", absent=True), b"new"),
+    "expired put": (lambda _, resp, key: resp.set(key, b"new", pxat=1), None),
+    "DEL": (lambda _, resp, key: resp.delete(key), None),
+    "UNLINK": (lambda _, resp, key: resp.unlink(key), None),
+    "GETDEL": (lambda _, resp, key: resp.getdel(key), None),
+    "script": (lambda _, resp, key: resp.eval("redis.call('DEL', KEYS[1])", 1, key), None),
+    "INCR": (lambda _, resp, key: resp.incr(key), b"1"),
+    "FLUSHDB": (lambda _, resp, _key: resp.flushdb(), None),
+}
+
+
+@pytest.mark.parametrize("name", INVALIDATIONS)
+def test_a_write_during_the_computation_stands(trio, name):
+    invalidate, expected = INVALIDATIONS[name]
+    url = f"redis://{trio.seeds.split(',')[0]}"
+    with trio.client(timeout=60) as db, trio.client(timeout=60) as other:
+        with redis.from_url(url, socket_timeout=60) as resp:
+            # The key is new at first. Then it has the tombstone of the same write, or of a delete.
+            for _ in range(2):
+                result = db.get_or_set(name, lambda: [invalidate(other, resp, name), b"stale"][1])
+                assert result == (expected or b"stale")
+                wait_for_topology(db)
+                assert other.get(name) == expected
+                if expected:
+                    other.delete(name)
+        assert db.get_or_set(name, lambda: b"fresh") == other.get(name) == b"fresh"
+        other.put(name, b"later")
+        assert db.get(name) == b"later"
+
+
+def test_siblings_and_collections_keep_only_the_invalidation(trio):
+    with trio.client(timeout=60) as db, trio.client(timeout=60) as other:
+        db.create_keyspace("siblings", resolve="siblings", ttl=600)
+        wait_for_topology(db)
+        mine, theirs = (each.keyspace("siblings").collection("c") for each in (db, other))
+        assert mine.get_or_set("k", lambda: theirs.delete("k") and b"stale") == b"stale"
+        assert mine.get_or_set("k", lambda: theirs.put("k", b"new") and b"stale") == b"new"
+        theirs.delete("k")
+        assert mine.get_or_set("k", lambda: b"fresh") == theirs.get("k") == b"fresh"
+        assert 500 < theirs.ttl("k") <= 601
+
+
+def test_a_value_that_cannot_be_stored_is_still_returned(trio):
+    with trio.client(timeout=60) as db:
+        assert db.get_or_set("too large", lambda: bytes(2 << 20)) == bytes(2 << 20)
+
+
+def test_waiters_compute_at_once_after_two_computations_have_failed(trio):
+    callers = 6
+    waiting, failed = threading.Barrier(callers), []
+    together = threading.Barrier(callers - 2, timeout=60)
+
+    def compute():
+        if len(failed) < 2:
+            # Every waiter must have seen this holder, and polls with several requests.
+            start, waiters = sent(), callers - 1 - len(failed)
+            until(lambda: sum(b > a + 5 for a, b in zip(start, sent(), strict=True)) >= waiters)
+            failed.append(None)
+        else:
+            together.wait()
+        raise ZeroDivisionError
+
+    def sent():
+        return [each.metrics.operations for each in clients]
+
+    def call(db):
+        waiting.wait()
+        with pytest.raises(ZeroDivisionError):
+            db.get_or_set("failing", compute, wait=600, lease=600)
+
+    with ExitStack() as stack, ThreadPoolExecutor(callers) as pool:
+        clients = [stack.enter_context(trio.client(timeout=60)) for _ in range(callers)]
+        list(pool.map(call, clients))
+
+
+@pytest.mark.slow
+def test_a_miss_does_not_wait_for_a_lock_that_has_no_majority():
+    settings = "[keyspace.pair]\nn = 2\nr = 1\nw = 1\n"
+    with Cluster(2, links=False, settings=settings) as nodes, nodes.client(timeout=3_600) as db:
+        cache = db.keyspace("pair")
+        cache.get_or_set("first", lambda: b"v")
+        nodes.kill("n2")
+        until(lambda: nodes.metric("n1", "peers_up") == 0)
+        for key in "abcd":
+            assert cache.get_or_set(key, lambda key=key: cache.delete(key) and b"stale") == b"stale"
+            assert cache.get_or_set(key, lambda: b"v") == cache.get(key) == b"v"

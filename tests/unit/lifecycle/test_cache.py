@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 async def test_concurrent_misses_compute_once_and_leave_only_the_value(tmp_path):
-    cluster = Cluster(tmp_path, 1, "[limits]\nmax_skew_ms = 1000\n")
+    cluster = Cluster(tmp_path, 1, "[limits]\nmax_skew_ms = 5000\n")
     async with cluster.node() as node, kvclient.AsyncClient(node.address, timeout=60) as db:
         pages, calls = db.as_json(), []
 
@@ -43,12 +43,15 @@ async def test_a_cancelled_caller_frees_its_lock(tmp_path):
         kvclient.AsyncClient(node.address, timeout=60) as db,
     ):
         began = asyncio.Event()
-        call = asyncio.create_task(db.get_or_set("k", lambda: began.set() or asyncio.Future()))
+        call = asyncio.create_task(
+            db.get_or_set("k", lambda: began.set() or asyncio.Future(), lease=600)
+        )
         await began.wait()
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        assert [name async for name in db.collections()] == []
+        async with asyncio.timeout(60):
+            assert await db.get_or_set("k", lambda: b"v", wait=600) == b"v"
 
 
 async def test_the_lock_of_a_miss_stays_out_of_sight(tmp_path):

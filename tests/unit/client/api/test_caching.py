@@ -3,22 +3,61 @@
 from __future__ import annotations
 
 import math
+from collections import deque
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 import kvclient
-from kvclient._api import caching, lease
+from kvclient._api import cache_miss, caching, lease
+from kvclient._routing.conditional import ConditionalOperation
 from kvclient.bounds import KEY_BYTES
 from kvnode.core.users.rights import Right, Role, User
-from tests.support.fakes.registers import LOSE_RESPONSE, REFUSE, Registers
+from kvproto.reserved import LOCK_WRITE_MARK
+from tests.support.fakes.registers import LOSE_RESPONSE, REFUSE, START_MS, Registers
+
+
+class Nodes(Registers):
+    """Adds plain reads and writes. A key's context is the number of its latest write."""
+
+    max_skew_ms, topology = 60_000, SimpleNamespace(generations={"default": 1})
+
+    def __init__(self):
+        super().__init__()
+        self.records, self.operations = {}, []
+        self.answered = math.inf
+        """How many requests get a response. The others time out."""
+        self.before_get = deque()
+
+    def wall_ms(self):
+        return START_MS + round(self.now * 1000)
+
+    def write(self, key, value):
+        self.records[key] = value, b"%d" % next(self._stamps), self.wall_ms() << 16
+
+    def finish(self, operation, timeout, session, *, as_stored=False):
+        self.operations.append(operation)
+        if len(self.operations) > self.answered:
+            self.now += timeout or self.timeout_s
+            operation.error = (kvclient.Uncertain if operation.is_put else kvclient.Timeout)("late")
+        elif isinstance(operation, ConditionalOperation):
+            super().finish(operation, timeout, session)
+        elif operation.is_put:
+            self.write(operation.key, operation.value)
+        else:
+            if self.before_get:
+                self.before_get.popleft()()
+            record = self.records.get(operation.key, (None, b"", 0))
+            operation.value, operation.seen, operation.timestamp = record
 
 
 @pytest.fixture
 def nodes(monkeypatch):
-    made = Registers()
-    monkeypatch.setattr(lease, "_now", lambda: made.now)
-    monkeypatch.setattr(lease, "Repeater", Mock())  # No lease is renewed.
+    made = Nodes()
+    for module in (lease, cache_miss):
+        monkeypatch.setattr(module, "_now", lambda: made.now)
+        monkeypatch.setattr(module, "Repeater", Mock())  # Nothing runs in the background.
     monkeypatch.setattr(caching, "monotonic", lambda: made.now)
     for module in (lease, caching):
         monkeypatch.setattr(module, "sleep", made.sleep)
@@ -27,21 +66,75 @@ def nodes(monkeypatch):
 
 @pytest.fixture
 def cache(nodes):
-    keys, values = kvclient.Keyspace(nodes, "default", None), {}
-    keys.get = Mock(side_effect=lambda key, **_: values.get(key))
-    keys.put = Mock(side_effect=lambda key, value, **_: values.update({key: value}))
-    return keys
+    return kvclient.Keyspace(nodes, "default", None)
+
+
+def watch(nodes, seconds):
+    """Let time pass, and run the background reads of the latest miss."""
+    (step, pause_s), until = cache_miss.Repeater.call_args.args, nodes.now + seconds
+    while pause_s is not None and nodes.now + pause_s <= until:
+        nodes.sleep(pause_s)
+        pause_s = step()
+    nodes.now = until
 
 
 def test_a_hit_neither_computes_nor_locks(nodes, cache):
-    cache.put("k", b"")
+    nodes.write(b"k", b"")
     assert cache.get_or_set("k", pytest.fail) == b""
-    assert not nodes.requests
+    assert len(nodes.operations) == 1
 
 
-def test_a_value_stored_just_before_the_lock_was_taken_is_not_computed_again(cache):
-    cache.get.side_effect = [None, b"theirs"]
+def test_a_value_stored_just_before_the_lock_was_taken_is_not_computed_again(nodes, cache):
+    nodes.before_get.extend([lambda: None, lambda: nodes.write(b"k", b"theirs")])
     assert cache.get_or_set("k", pytest.fail) == b"theirs"
+
+
+def test_the_lock_is_marked_as_one(nodes, cache):
+    cache.get_or_set("k", lambda: b"v")
+    assert nodes.operations[1].write_id.startswith(LOCK_WRITE_MARK)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_computation_that_outlasts_tombstones_is_stored_unless_deleted(nodes, cache, is_deleted):
+    def compute():
+        for _ in range(10):
+            watch(nodes, 30)
+            nodes.records.clear()
+            if is_deleted and nodes.now == 30:
+                nodes.write(b"k", None)
+        return b"v"
+
+    nodes.write(b"k", None)
+    assert cache.get_or_set("k", compute) == b"v"
+    assert cache.get("k") == (None if is_deleted else b"v")
+
+
+def test_a_result_is_not_stored_if_a_tombstone_may_have_come_and_gone(nodes, cache):
+    assert cache.get_or_set("k", lambda: nodes.sleep(30) or b"v") == b"v"
+    assert cache.get("k") is None
+
+
+def test_a_waiter_computes_once_two_other_callers_have_stored_nothing(nodes, cache, monkeypatch):
+    cache.get_or_set("k", lambda: b"v")
+    nodes.records.clear()
+    (name,) = nodes.keys
+
+    def hand_over(seconds=0):
+        nodes.sleep(seconds)
+        holder = b"caller %d waiters:" % nodes.now
+        nodes.keys[name] = nodes.keys[name]._replace(value=holder)
+
+    hand_over()
+    monkeypatch.setattr(caching, "sleep", hand_over)
+    assert cache.get_or_set("k", lambda: b"mine") == cache.get("k") == b"mine"
+    assert nodes.now == pytest.approx(2.15, abs=0.15)
+
+
+@pytest.mark.parametrize("answered", range(6))
+def test_an_outage_at_any_step_costs_one_timeout(nodes, cache, answered):
+    nodes.answered = answered
+    assert cache.get_or_set("k", lambda: b"v", timeout=2) == b"v"
+    assert nodes.now == pytest.approx(2)
 
 
 @pytest.mark.parametrize("error", [ValueError(), kvclient.Unavailable("a"), kvclient.LockLost("b")])
@@ -62,7 +155,7 @@ def test_a_waiter_takes_over_after_the_lease_and_the_late_caller_keeps_its_value
 
 
 def test_a_value_that_outlasts_its_lease_is_stored_if_the_key_is_still_absent(nodes, cache):
-    assert cache.get_or_set("k", lambda: nodes.sleep(60) or b"v") == cache.get("k") == b"v"
+    assert cache.get_or_set("k", lambda: nodes.sleep(20) or b"v") == cache.get("k") == b"v"
 
 
 def test_a_waiter_computes_when_its_wait_runs_out(nodes, cache):
@@ -83,12 +176,6 @@ def test_the_value_is_computed_and_stored_without_a_majority(nodes, cache, fault
 def test_an_invalid_lease_is_named_in_the_error(cache):
     with pytest.raises(kvclient.InvalidRequest, match="lease must be a positive"):
         cache.get_or_set("k", lambda: b"v", lease=0)
-
-
-def test_the_value_is_returned_if_the_cluster_is_unreachable(nodes, cache):
-    nodes.faults.append(REFUSE)
-    cache.get.side_effect = cache.put.side_effect = kvclient.Unavailable("no node")
-    assert cache.get_or_set("k", lambda: b"v") == b"v"
 
 
 @pytest.mark.parametrize("key", [b"shop:", b"shop:".ljust(KEY_BYTES, b"k")], ids=len)

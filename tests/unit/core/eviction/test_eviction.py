@@ -26,10 +26,10 @@ from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Put
 from kvproto.conditional import Action, Condition
 from kvproto.counter_writers import first_writer_id
-from kvproto.reserved import LEASE_KEY_MARK
+from kvproto.reserved import LEASE_KEY_MARK, LOCK_WRITE_MARK
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.core.cluster import Cluster, nothing
-from tests.support.core.conditional import call
+from tests.support.core.conditional import attempt, call
 from tests.support.core.scans import scan_all
 from tests.unit.core.builders import DEFAULT, regional_topology
 from tests.unit.core.eviction.caches import (
@@ -264,6 +264,9 @@ def test_held_locks_and_sequences_are_never_evicted():
     }
     for name, value in locks.items():
         call(cluster, Action.PUT, Condition.ABSENT, value, ttl_ms=60_000, key=name)
+    marked = attempt(cluster, Action.PUT, Condition.ABSENT, b"any", ttl_ms=60_000, key=key(b"new"))
+    cluster.run(marked._replace(write_id=LOCK_WRITE_MARK + bytes(12)))
+    locks[marked.key] = b"any"
     for expected in (b"1", b"2", b"3"):
         assert call(cluster, Action.ADD, amount=1, key=KEY).value == expected
         fill(cluster, range(5))

@@ -1,0 +1,259 @@
+"""One miss of `get_or_set`: its requests, its lock, and the check that nobody has written the key.
+
+Every put or delete leaves a record with a new context, even if the key was absent and even after
+the value has expired or been evicted. The miss therefore stores its result only if the key still
+has the context that it had before the computation. Nodes drop the result if it races a write after
+that check (kvproto.fills), and refuse it if the keyspace has been flushed.
+
+Nodes reap a record `max_skew_ms` after its timestamp at the earliest. Half of that time is allowed
+for a writer's slow clock, and the miss reads the key at least once within the other half.
+
+Invariants:
+- In doubt, the result is not stored.
+- The requests that fail delay the caller by one timeout in all.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from hashlib import blake2b
+from time import monotonic
+
+from kvclient._api.async_lease import AsyncLease
+from kvclient._api.background import AsyncRepeater
+from kvclient._base.clock import slept_s
+from kvclient._base.key_names import Entry, Name
+from kvclient._base.ttl import Lifetime
+from kvclient._calls import responses
+from kvclient._calls.async_connection import AsyncConnection
+from kvclient._routing.conditional import ConditionalOperation
+from kvclient._routing.kinds import FILL, GET, optional
+from kvclient._routing.operation import Operation
+from kvclient._sessions.session import Session
+from kvclient.bounds import KEY_BYTES
+from kvclient.errors import (
+    CorruptData,
+    KVError,
+    LockTimeout,
+    Overloaded,
+    Timeout,
+    Unavailable,
+)
+from kvproto.fills import fill_id
+from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
+from kvproto.timestamps import LOGICAL_BITS, ms_of_hlc
+
+_CHECK_AFTER = 0.25
+"""The pause between two reads during a computation, as a fraction of the longest allowed gap."""
+_LOCK_SHARE = 0.5
+"""The fraction of the timeout that a failure to take the lock may use, which leaves time to store.
+"""
+
+log = logging.getLogger("kvclient")
+
+
+def _now() -> float:
+    """Return a monotonic time in seconds that keeps running while the machine is suspended."""
+    return monotonic() + slept_s()
+
+
+def _lock_name(name: Name) -> Entry:
+    """Return the name of a key's lock, which nodes recognize and hide.
+
+    It is in a collection of its own, whose name begins like the key or its collection, so a right
+    for a prefix covers both.
+    """
+    collection, key = (b"", name) if isinstance(name, bytes) else (name.collection, name.key)
+    digest = blake2b(repr((collection, key)).encode(), digest_size=CACHE_LOCK_DIGITS // 2)
+    prefix = (collection or key)[: KEY_BYTES - len(CACHE_LOCK_SUFFIX) - CACHE_LOCK_DIGITS]
+    return Entry(prefix + CACHE_LOCK_SUFFIX, digest.hexdigest().encode())
+
+
+@contextmanager
+def _optional(step: str, errors: tuple[type[KVError], ...] = (KVError,)) -> Iterator[None]:
+    """Log and skip a step that fails with one of these errors."""
+    try:
+        yield
+    except errors as error:
+        fields = {"step": step, "reason": str(error)}
+        log.warning("get_or_set_degraded: %s failed: %s", step, error, extra=fields)
+
+
+class _Budget:
+    """The seconds that a call may still lose to requests that fail."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = self.left_s = timeout_s
+
+    @contextmanager
+    def request(self, *, kept_s: float = 0) -> Iterator[float]:
+        """Provide the timeout of a request, and deduct its duration if it raises a KVError."""
+        if self.left_s <= kept_s:
+            raise Unavailable("earlier requests of this call have used up its timeout")
+        began = _now()
+        try:
+            yield self.left_s - kept_s
+        except KVError:
+            self.left_s -= _now() - began
+            raise
+
+
+class _AsyncComputeLock(AsyncLease):
+    """The lock for computing a key. It does not wait for a majority that is unreachable."""
+
+    def __init__(
+        self, connection: AsyncConnection, keyspace: str, key: Name, ttl_s: float, budget: _Budget
+    ) -> None:
+        name, timeout = _lock_name(key), budget.timeout_s
+        super().__init__(
+            connection, keyspace, name, None, ttl=ttl_s, wait=0, renew=True, timeout=timeout
+        )
+        self._budget = budget
+
+    @property
+    def holder(self) -> bytes | None:
+        """The holder that the latest request has found."""
+        return self._seen.holder
+
+    async def _send(self, operation: ConditionalOperation) -> ConditionalOperation:
+        if self._is_held:  # Renewals do not delay the caller.
+            return await super()._send(operation)
+        operation.kind = optional(operation.kind)
+        kept_s = 0 if self._token else (1 - _LOCK_SHARE) * self._timeout_s
+        with self._budget.request(kept_s=kept_s) as timeout_s:
+            await self._connection.finish(operation, timeout_s, None, as_stored=True)
+            responses.require_answer(operation)
+        return operation
+
+
+class AsyncCacheMiss:
+    """The steps of one call of `get_or_set`. Only `read` raises errors of the cluster."""
+
+    def __init__(
+        self,
+        connection: AsyncConnection,
+        keyspace: str,
+        name: Name,
+        session: Session | None,
+        timeout_s: float,
+    ) -> None:
+        self._connection, self._session = connection, session
+        self._keyspace, self._name = keyspace, name
+        self._budget = _Budget(timeout_s)
+        self.holders: set[bytes] = set()
+        """The other callers that were seen to hold the lock."""
+        self._lock: _AsyncComputeLock | None = None
+        self._watcher: AsyncRepeater | None = None
+        self.may_store = False
+        """Whether the latest `read` has found the key absent, and no write has been seen since."""
+        self._context = b""
+        self._floor = self._generation = 0
+        self._checked_at = self._longest_gap_s = 0.0
+        """When the latest read that found no write began, and how soon the next one must end."""
+
+    async def read(self) -> bytes | None:
+        """Return the key's value, or None if it is absent or cannot be read now."""
+        self.may_store, began = False, _now()
+        with _optional("read", (CorruptData, Overloaded, Timeout, Unavailable)):
+            with self._budget.request() as timeout_s:
+                get = await self._get(timeout_s)
+            if (value := responses.value_of(get)) is not None:
+                return value
+            self._note_absence(get, began)
+        return None
+
+    async def _get(self, timeout_s: float) -> Operation:
+        get = Operation(self._keyspace, self._name, GET)
+        await self._connection.finish(get, timeout_s, self._session)
+        responses.require_answer(get)
+        return get
+
+    def _note_absence(self, get: Operation, began: float) -> None:
+        connection = self._connection
+        now_ms, skew_ms = connection.wall_ms(), connection.max_skew_ms
+        self._context, self._checked_at, self._longest_gap_s = get.seen, began, skew_ms / 2_000
+        self._floor = now_ms - skew_ms // 2 << LOGICAL_BITS
+        # A later write exceeds the timestamp of the tombstone, unless that is from a wrong clock.
+        if ms_of_hlc(get.timestamp) < now_ms + skew_ms:
+            self._floor = max(self._floor, get.timestamp)
+        self._generation = connection.topology.generations.get(self._keyspace, 0)
+        self.may_store = self._generation > 0
+
+    async def must_wait(self, lease_s: float) -> bool:
+        """Try to take the lock, and return whether another caller holds it."""
+        lock = _AsyncComputeLock(
+            self._connection, self._keyspace, self._name, lease_s, self._budget
+        )
+        with _optional("lock"):
+            try:
+                self._lock = await lock.acquire()
+            except LockTimeout:
+                self.holders.update(filter(None, [lock.holder]))
+                return True
+        return False
+
+    @property
+    def has_lock(self) -> bool:
+        """Whether this caller has taken the lock."""
+        return self._lock is not None
+
+    def watch(self) -> None:
+        """Read the key now and then in the background, until `close`."""
+        if self.may_store:
+            self._watcher = AsyncRepeater(self._watch_once, _CHECK_AFTER * self._longest_gap_s)
+
+    async def _watch_once(self) -> float | None:
+        with suppress(KVError, RuntimeError):  # RuntimeError: the client was closed.
+            await self._check(self._budget.timeout_s)
+        is_watching = self.may_store and _now() - self._checked_at < self._longest_gap_s
+        return _CHECK_AFTER * self._longest_gap_s if is_watching else None
+
+    async def _check(self, timeout_s: float) -> Operation:
+        """Read the key, and forbid storing unless it is certain that nobody has written it."""
+        began = _now()
+        get = await self._get(timeout_s)
+        # A key without any version has no timestamp. Its old tombstone may have been reaped.
+        if get.value is not None or (get.timestamp and get.seen != self._context):
+            self.may_store = False
+        elif (gap_s := _now() - self._checked_at) >= self._longest_gap_s:
+            self.may_store = False
+            raise Timeout(f"the key was not read for {gap_s:.1f} s, so a delete may be unnoticed")
+        self._checked_at = max(self._checked_at, began)
+        return get
+
+    async def store(self, value: bytes, ttl_ms: Lifetime) -> bytes:
+        """Store a result unless the key has been written. Return the value for the caller."""
+        if not self.may_store:
+            return value
+        with _optional("store"):
+            # A write that the check misses is newer than this, which older nodes depend on.
+            timestamp = max(self._connection.wall_ms() << LOGICAL_BITS, self._floor + 1)
+            with self._budget.request() as timeout_s:
+                get = await self._check(timeout_s)
+            if (found := responses.value_of(get)) is not None:
+                return found
+            if self.may_store:
+                await self._fill(value, ttl_ms, timestamp)
+        return value
+
+    async def _fill(self, value: bytes, ttl_ms: Lifetime, timestamp: int) -> None:
+        fill = Operation(
+            self._keyspace, self._name, FILL, value=value, context=self._context, ttl_ms=ttl_ms
+        )
+        fill.write_id, fill.timestamp = fill_id(self._floor), timestamp
+        fill.generation = self._generation
+        with self._budget.request() as timeout_s:
+            await self._connection.finish(fill, timeout_s, self._session)
+            responses.require_answer(fill)
+
+    async def close(self) -> None:
+        """Stop watching the key, and release the lock."""
+        try:
+            if self._watcher is not None:
+                await self._watcher.stop()
+        finally:
+            if self._lock is not None:
+                with _optional("release"):
+                    await self._lock.release()
