@@ -13,14 +13,16 @@ the fill as any put with a context.
 
 from __future__ import annotations
 
-import os
+from collections.abc import Callable
 
 FILL_MARK = b"\0fil"
+INVALIDATED = "the key was written while its value was computed"
+"""The message with which a coordinator refuses a fill. Clients compare this text."""
 
 
-def fill_id(floor: int) -> bytes:
+def fill_id(floor: int, random_bytes: Callable[[int], bytes]) -> bytes:
     """Return a new write id for a fill."""
-    return FILL_MARK + os.urandom(4) + floor.to_bytes(8)
+    return FILL_MARK + random_bytes(4) + floor.to_bytes(8)
 
 
 def floor_of(write_id: bytes) -> int | None:

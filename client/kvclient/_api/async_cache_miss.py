@@ -16,6 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
@@ -41,7 +42,7 @@ from kvclient.errors import (
     Timeout,
     Unavailable,
 )
-from kvproto.fills import fill_id
+from kvproto.fills import INVALIDATED, fill_id
 from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
 from kvproto.timestamps import LOGICAL_BITS, ms_of_hlc
 
@@ -242,11 +243,12 @@ class AsyncCacheMiss:
         fill = Operation(
             self._keyspace, self._name, FILL, value=value, context=self._context, ttl_ms=ttl_ms
         )
-        fill.write_id, fill.timestamp = fill_id(self._floor), timestamp
+        fill.write_id, fill.timestamp = fill_id(self._floor, os.urandom), timestamp
         fill.generation = self._generation
         with self._budget.request() as timeout_s:
             await self._connection.finish(fill, timeout_s, self._session)
-            responses.require_answer(fill)
+            if INVALIDATED not in str(fill.error):
+                responses.require_answer(fill)
 
     async def close(self) -> None:
         """Stop watching the key, and release the lock."""

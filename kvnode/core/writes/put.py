@@ -41,6 +41,7 @@ from kvnode.core.writes.operation import (
     Site,
     WriteOutcome,
 )
+from kvproto.fills import INVALIDATED
 
 _put_encoded = compiled("apply_put")
 
@@ -70,7 +71,7 @@ class _Overwrite(Operation):
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
         if self.is_explicit and is_invalidated(write.write_id, _unseen(write, record)):
-            raise InvalidWrite("the key was written while its value was computed")
+            raise InvalidWrite(INVALIDATED)
         if type_of(record) is COUNTER or (self.is_tombstone and is_restart(write)):
             return self._reset_counter(write, record, site)
         timestamp, seen = Timestamp(write.timestamp), write.seen

@@ -36,7 +36,7 @@ def ago(cluster, seconds):
 
 def fill(cluster, value=b"stale", floor_s=30, **fields):
     put = Put(value, is_explicit=True)
-    return cluster.write_request(put, write_id=fill_id(ago(cluster, floor_s)), **fields)
+    return cluster.write_request(put, write_id=fill_id(ago(cluster, floor_s), bytes), **fields)
 
 
 def stored(cluster):
