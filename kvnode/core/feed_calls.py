@@ -37,6 +37,8 @@ class ChangesRequest(NamedTuple):
     """How long the call may wait for a change if there is none."""
     region: str = ""
     """The consumer's region, unless the cursor has one."""
+    reports_expiries: bool = False
+    """Whether the page is to have `expiries`. The call then skips no entry that reports one."""
 
 
 class ChangeKind(IntEnum):
@@ -61,6 +63,14 @@ class KeyChange(NamedTuple):
     """The type of a typed key. It is set only for CHANGED."""
 
 
+class ExpiryReport(NamedTuple):
+    """One replica's claim that a key has expired, which is wrong if the replica was stale."""
+
+    key: StorageKey
+    expired_ms: int
+    member: int
+
+
 class ChangesResult(NamedTuple):
     """One page of the change feed."""
 
@@ -71,6 +81,8 @@ class ChangesResult(NamedTuple):
     """Whether every write that was acknowledged before the call has now been delivered."""
     in_snapshot: bool
     """Whether this page belongs to a snapshot, which includes the empty page that starts one."""
+    expiries: tuple[ExpiryReport, ...] = ()
+    """The reports in the entries that the cursor has passed (kvnode.core.feed.expiries)."""
 
 
 @dataclass(slots=True)

@@ -57,6 +57,8 @@ class JournalRequest(NamedTuple):
     """The former member whose journal's copy to read, or 0 for the receiver's own journal. A
     receiver without that copy responds with REFUSED_INVALID.
     """
+    keeps_expiries: bool = False
+    """Whether to return an entry that reports an expiry even if a later entry supersedes it."""
 
 
 class JournalResponse(NamedTuple):
@@ -74,13 +76,16 @@ class JournalResponse(NamedTuple):
     """No entry treats a value as expired whose expiry is after this time, in ms since 1970."""
     entries: tuple[JournalEntry, ...] = ()
     reached: int = 0
-    """The position up to which `entries` is complete. It can be below `end` even if there are no
-    entries, because a member examines a limited number for each request.
+    """The position up to which `entries` is complete, apart from those that later entries up to
+    `end` supersede. It can be below `end` even if there are no entries, because a member examines a
+    limited number for each request.
     """
     will_wake: bool = False
     """Whether the member has accepted the subscription. If not, a waiting call must poll."""
     member: int = 0
     """The request's `member`, whatever the status is."""
+    reached_time: int = 0
+    """The hybrid time of the entry at `reached`, if that is below `end`. 0.4.0 sends none."""
 
 
 class JournalSource(NamedTuple):

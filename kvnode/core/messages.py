@@ -410,6 +410,8 @@ class Outbox:
     """The records that the scrub has just read and found valid, with their keys."""
     touched: list[tuple[StorageKey, bytes]] = field(default_factory=list)
     """Each key and value that an operation, such as a touch, has read and will store again."""
+    evicted: tuple[StorageKey, ...] = ()
+    """The keys whose live values this node has just evicted."""
 
     @property
     def is_holding(self) -> bool:

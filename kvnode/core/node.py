@@ -502,7 +502,7 @@ class Node:
         if service := self._services.owner_of(event.id):
             self._deliver(service, service.on_scanned, event)
         elif event.id in self.journal_responder.reads:
-            self.journal_responder.on_scanned(event, self._out)
+            self.journal_responder.on_scanned(event, self._now, self._out)
         else:
             self.pages.slices.on_scanned(event, self._out)
 

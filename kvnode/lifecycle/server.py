@@ -252,6 +252,7 @@ class Server:
             on_proven=self._on_proven,
             on_scrubbed=self._on_scrubbed,
             on_touched=self._on_touched,
+            on_evicted=self._on_evicted,
             on_wanted=self._warm_start.note if memory is None else lambda _: None,
             on_decided=self.identity.on_decided,
             on_restored=self._on_restored,
@@ -596,6 +597,9 @@ class Server:
     def _on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]]) -> None:
         for key, record in records:
             self._orphans.note(key, record)
+
+    def _on_evicted(self, keys: Iterable[StorageKey]) -> None:
+        self._redis.on_evicted(keys)
 
     def _on_touched(self, key: StorageKey, value: bytes) -> None:
         self._orphans.note_touch(key, value)

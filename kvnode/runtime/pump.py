@@ -117,6 +117,7 @@ class Pump:
         on_proven: Called after a turn in which the node has caught up in some partitions.
         on_scrubbed: Called after a turn with the valid records that the scrub has read in it.
         on_touched: Called after a turn for each key and value that a touch has read in it.
+        on_evicted: Called after a turn with the keys that this node has evicted in it.
         on_wanted: Called before a turn with the keys of the records that it needs.
         on_decided: Called with each encoded topology that the members have agreed on.
         on_restored: Called with the id of a `ConflictsRestored` once it is durable, and whether its
@@ -142,6 +143,7 @@ class Pump:
         on_proven: Callable[[], None] = _ignore,
         on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]]], None] = _ignore,
         on_touched: Callable[[StorageKey, bytes], None] = _ignore,
+        on_evicted: Callable[[Sequence[StorageKey]], None] = _ignore,
         on_wanted: Callable[[list[StorageKey]], None] = _ignore,
         on_decided: Callable[[bytes], None] = _ignore,
         on_restored: Callable[[int, bool], None] = _ignore,
@@ -165,6 +167,7 @@ class Pump:
         self._on_proven = on_proven
         self._on_scrubbed = on_scrubbed
         self._on_touched = on_touched
+        self._on_evicted = on_evicted
         self._on_wanted = on_wanted
         self._on_decided = on_decided
         self._on_restored = on_restored
@@ -437,6 +440,8 @@ class Pump:
             self._node.jobs.run(JobName.SCRUBBING, self._on_scrubbed, out.scrubbed)
         for key, value in out.touched:
             self._on_touched(key, value)
+        if out.evicted:
+            self._on_evicted(out.evicted)
         if out.scans or self._scans:
             self._scans.extend(out.scans)
             self._run_scans()

@@ -1417,6 +1417,7 @@ class JournalRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     WAKE_MS_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
+    KEEPS_EXPIRIES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     journal_id: _builtins.int
     after: _builtins.int
@@ -1424,6 +1425,8 @@ class JournalRequest(_message.Message):
     wake_ms: _builtins.int
     member: _builtins.int
     """Never set for a release before 0.5.0."""
+    keeps_expiries: _builtins.bool
+    """A release before 0.5.0 leaves out no entry anyway."""
     @_builtins.property
     def filter(self) -> Global___JournalFilter: ...
     def __init__(
@@ -1436,10 +1439,11 @@ class JournalRequest(_message.Message):
         limit: _builtins.int = ...,
         wake_ms: _builtins.int = ...,
         member: _builtins.int = ...,
+        keeps_expiries: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "filter", b"filter", "id", b"id", "journal_id", b"journal_id", "limit", b"limit", "member", b"member", "wake_ms", b"wake_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "filter", b"filter", "id", b"id", "journal_id", b"journal_id", "keeps_expiries", b"keeps_expiries", "limit", b"limit", "member", b"member", "wake_ms", b"wake_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1507,6 +1511,7 @@ class JournalResponse(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     EXPIRED_MS_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
+    REACHED_TIME_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     status: _builtins.int
     """A value of ReplyStatus."""
@@ -1518,6 +1523,7 @@ class JournalResponse(_message.Message):
     will_wake: _builtins.bool
     member: _builtins.int
     """As in the request."""
+    reached_time: _builtins.int
     @_builtins.property
     def position(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """This column and the following ones have one element for each entry."""
@@ -1547,10 +1553,11 @@ class JournalResponse(_message.Message):
         key: _abc.Iterable[_builtins.bytes] | None = ...,
         expired_ms: _abc.Iterable[_builtins.int] | None = ...,
         member: _builtins.int = ...,
+        reached_time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "expired_ms", b"expired_ms", "expired_until", b"expired_until", "fingerprint", b"fingerprint", "id", b"id", "journal_id", b"journal_id", "key", b"key", "member", b"member", "position", b"position", "reached", b"reached", "status", b"status", "time", b"time", "trimmed", b"trimmed", "will_wake", b"will_wake"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "expired_ms", b"expired_ms", "expired_until", b"expired_until", "fingerprint", b"fingerprint", "id", b"id", "journal_id", b"journal_id", "key", b"key", "member", b"member", "position", b"position", "reached", b"reached", "reached_time", b"reached_time", "status", b"status", "time", b"time", "trimmed", b"trimmed", "will_wake", b"will_wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,8 +83,9 @@ class Evictor(Service):
     """Evicts keys while this node exceeds a limit, and at the request of other replicas."""
 
     __slots__ = (
-        "_begins_at", "_caches", "_coordinator", "_evictions", "_has_met_peer", "_leaders",
-        "_limits", "_now", "_recency", "_replica", "_reports_at", "_used_bytes", "_view", "runner",
+        "_begins_at", "_caches", "_coordinator", "_evicted", "_evictions", "_has_met_peer",
+        "_leaders", "_limits", "_now", "_recency", "_replica", "_reports_at", "_used_bytes",
+        "_view", "runner",
     )  # fmt: skip
 
     job = JobName.EVICTION
@@ -109,6 +110,8 @@ class Evictor(Service):
         self.runner = Runner(replica, coordinator, latches, self._new_id, registry.wake, window)
         self._caches: dict[bytes, _Cache] = {}
         self._evictions: Counter[str] = Counter()
+        self._evicted: list[StorageKey] = []
+        """The evicted keys that are not in an outbox yet."""
         self._view: tuple[int, list[NodeNumber]] = (0, [])
         """The epoch and the healthy members to which the caches were last adapted."""
         self._has_met_peer = False
@@ -162,7 +165,7 @@ class Evictor(Service):
             self._reports_at = tick.now + EVICTION_DELAY_US
             self._recency.report(tick)
         counts = self._replica.live_bytes.keyspaces
-        self.runner.run(tick)
+        self._run(tick)
         if (counts or self._caches) and tick.now >= self._begins_at:
             self._follow(counts)
             shortage = self._memory_shortage()
@@ -170,7 +173,7 @@ class Evictor(Service):
                 counts[name].expire(tick.wall_ms)
                 self._remove_dead(cache, counts[name])
                 self._evict(cache, counts[name], shortage.get(name, 0))
-            self.runner.run(tick)
+            self._run(tick)
         while self._leaders.unsent:
             leader, victims = self._leaders.unsent.popitem()
             if leader == self._replica.number:
@@ -187,7 +190,17 @@ class Evictor(Service):
             if cache and victim.key not in cache.claims and len(cache.claims) < _CLAIMS_MAX:
                 steps = self._remover(counts[name]).remove_requested(victim)
                 self._start(cache, counts[name], victim.key, victim.size, steps)
+        self._run(tick)
+
+    def _run(self, tick: Tick) -> None:
         self.runner.run(tick)
+        if self._evicted:
+            tick.out.evicted += tuple(self._evicted)
+            self._evicted.clear()
+
+    def _on_evicted(self, keyspace: str, key: StorageKey) -> None:
+        self._evictions[keyspace] += 1
+        self._evicted.append(key)
 
     def _follow(self, counts: dict[bytes, KeyspaceBytes]) -> None:
         """Adapt the caches if the topology or the health of a member has changed."""
@@ -223,7 +236,7 @@ class Evictor(Service):
 
     def _remover(self, count: KeyspaceBytes) -> Remover:
         are_all_up = len(self._view[1]) == len(self._replica.topology.members)
-        shared = self._recency, self._leaders, self._evictions
+        shared = self._recency, self._leaders, partial(self._on_evicted, count.keyspace.name)
         return Remover(self._replica, count.keyspace, *shared, are_all_up=are_all_up)
 
     def _start(

@@ -9,7 +9,7 @@ Invariant: a key is deleted only under its latches, and so never during a Redis 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 
@@ -27,6 +27,7 @@ from kvnode.core.eviction.runner import (
     Steps,
     Unlatch,
     Write,
+    client_id,
 )
 from kvnode.core.eviction.sampling import Candidate, written_ms
 from kvnode.core.keys import StorageKey, called, encode_key, is_plain, members_of
@@ -72,7 +73,7 @@ def _is_changed(before: Record, current: Record) -> bool:
 class Remover:
     """Creates the removals of one keyspace's keys."""
 
-    __slots__ = ("_are_all_up", "_evictions", "_keyspace", "_leaders", "_recency", "_replica")
+    __slots__ = ("_are_all_up", "_keyspace", "_leaders", "_on_evicted", "_recency", "_replica")
 
     def __init__(
         self,
@@ -80,13 +81,13 @@ class Remover:
         keyspace: Keyspace,
         recency: Recency,
         leaders: Leaders,
-        evictions: Counter[str],
+        on_evicted: Callable[[StorageKey], None],
         *,
         are_all_up: bool,
     ) -> None:
         self._are_all_up, self._leaders = are_all_up, leaders
         self._replica, self._keyspace = replica, keyspace
-        self._recency, self._evictions = recency, evictions
+        self._recency, self._on_evicted = recency, on_evicted
 
     def remove(self, candidate: Candidate) -> Steps[None]:
         """Evict a key, unless it has been used since it was sampled."""
@@ -147,29 +148,51 @@ class Remover:
     def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
         if is_protected(record, self._replica.wall_ms):
             return
-        is_live = not is_absence(record, self._replica.wall_ms)
-        yield from self._delete(key, record)
-        self._evictions[self._keyspace.name] += is_live
+        try:
+            if (yield from self._delete(key, record)):
+                self._report(key, record)
+        except Postponed:
+            # A delete that has timed out still spreads from this replica, and is not made again.
+            (current,) = yield [LocalRead(key)]
+            if self._has_own_delete(record, current):
+                self._report(key, record)
+            raise
         if has_header(record):
             yield from self._remove_members(key)
 
-    def _delete(self, key: StorageKey, record: Record) -> Steps[None]:
-        """Delete a key between two Redis commands, unless one of them has changed its record."""
+    def _report(self, key: StorageKey, deleted: Record) -> None:
+        """Report an eviction, unless the value has expired, which the replicas then report."""
+        if not is_absence(deleted, self._replica.wall_ms):
+            self._on_evicted(key)
+
+    def _has_own_delete(self, before: Record, current: Record) -> bool:
+        """Return whether a key has become absent through a plain delete of this evictor."""
+        return is_absence(current, 0) and any(
+            each.write_id.startswith(client_id(self._replica))
+            and not (covers(before.context, each.dot) or is_proposal(each.extension))
+            for each in current.versions
+        )
+
+    def _delete(self, key: StorageKey, record: Record) -> Steps[bool]:
+        """Delete a key between two Redis commands, unless one of them has changed its record.
+
+        Returns False if the delete has met a newer write, which stays.
+        """
         if not is_plain(key):  # Commands use no entries of collections.
-            yield from self._delete_unused(key, record)
-            return
+            return (yield from self._delete_unused(key, record))
         yield [Latch(key)]
         try:
             (current,) = yield [LocalRead(key)]
             if _is_changed(record, current):
                 raise Postponed(_POLLS_US[0])
-            yield from self._delete_unused(key, record)
+            is_deleted = yield from self._delete_unused(key, record)
         except Postponed:
             yield [Unlatch()]
             raise
         yield [Unlatch()]
+        return is_deleted
 
-    def _delete_unused(self, key: StorageKey, record: Record) -> Steps[None]:
+    def _delete_unused(self, key: StorageKey, record: Record) -> Steps[bool]:
         write = self._delete_of(key, record)
         if type_of(record).is_convergent:
             # The delete of a CRDT also removes the updates that this replica has missed.
@@ -182,6 +205,11 @@ class Remover:
         must_win = must_win and not is_absence(record, self._replica.wall_ms)
         if must_win and decode_result(result.number).verdict is not Verdict.WON:
             raise Postponed
+        if type(write.operation) is Delete and write.operation.is_explicit:
+            # Such a delete reports no newer write, but it brings that write to this replica.
+            (current,) = yield [LocalRead(key)]
+            return is_absence(current, 0)
+        return not result.newer
 
     def _delete_of(self, key: StorageKey, record: Record) -> Write:
         """Return the delete that removes the versions of `record`."""

@@ -93,6 +93,11 @@ _Request = LocalRead | QuorumRead | Write | Scan | Pause | Latch | Unlatch
 Steps = Generator[Sequence[_Request], Any, _Result]
 
 
+def client_id(replica: Replica) -> bytes:
+    """Return the bytes with which the write ids of this node's evictor begin."""
+    return EVICTION_MARK + replica.actor.to_bytes(8)[len(EVICTION_MARK) :]
+
+
 @dataclass(slots=True)
 class _Task:
     keyspace: Keyspace
@@ -220,8 +225,7 @@ class Runner:
                     read = ReplicaRead(number, key, deadline, b"", metadata_only=True)
                     tick.out.send(self._replica.number, read)
                 case Write(key, operation, seen, timestamp):
-                    client = EVICTION_MARK + self._replica.actor.to_bytes(8)[len(EVICTION_MARK) :]
-                    write_id = client + number.to_bytes(8)
+                    write_id = client_id(self._replica) + number.to_bytes(8)
                     header = (number, key, keyspace, keyspace.w, deadline, seen)
                     writes.append(ClientWrite(*header, write_id, timestamp, operation, scope=scope))
                 case QuorumRead(key, level):

@@ -1,8 +1,9 @@
 """The state machine of one call of the change feed.
 
-A call runs in rounds. A round requests the members' journals (or, during a snapshot, a page of
-keys), reads the keys, and advances the cursor. The first round that finds changes ends the call.
-After an empty round the call is idle until a member wakes it, or its wait is over.
+A call runs in rounds. A round requests the members' journals, reads the keys, and advances the
+cursor. During a snapshot, it then fills the page with keys from a scan. The first round that finds
+changes ends the call. After an empty round the call is idle until a member wakes it, or its wait is
+over.
 
 Invariants:
 - A call gets exactly one result, before its deadline.
@@ -11,11 +12,11 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import NamedTuple, assert_never
 
-from kvnode.core.constants import PAGE_KEYS, PAGE_US
+from kvnode.core.constants import PAGE_BYTES, PAGE_KEYS, PAGE_US
 from kvnode.core.features import FeatureLevel
 from kvnode.core.feed import gaps
 from kvnode.core.feed.copies import CopySearch
@@ -23,11 +24,11 @@ from kvnode.core.feed.cursor import Cursor, Place, encode_cursor
 from kvnode.core.feed.key_reads import KeyReads
 from kvnode.core.feed.local_requests import FEED_SESSION, LocalRequests
 from kvnode.core.feed.page import JournalPage, expiry_time
-from kvnode.core.feed.snapshot import SnapshotPage, scan_request
-from kvnode.core.feed_calls import ChangesRequest, ChangesResult, KeyChange
+from kvnode.core.feed.snapshot import SnapshotPage, are_journals_due, scan_request
+from kvnode.core.feed_calls import ChangesRequest, ChangesResult, ExpiryReport, KeyChange
 from kvnode.core.journal_messages import JournalFilter, JournalRequest, JournalResponse
 from kvnode.core.key_ranges import keys_of
-from kvnode.core.keys import head_of
+from kvnode.core.keys import StorageKey, head_of
 from kvnode.core.messages import ErrorCode, Failure, Instant, NodeNumber, Outbox, Outcome, Status
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.request_ids import CLIENT_SCAN_TAG
@@ -101,6 +102,7 @@ class FeedCall:
         self._in_snapshot = request.snapshot if cursor is None else bool(cursor.snapshot)
         self._ends_at = request.deadline_us - min(_MARGIN_US, (request.deadline_us - now) // 10)
         self._waits_until, self._works_until = now + request.wait_us, now + PAGE_US
+        self._halfway_at = (now + self._ends_at) // 2
         self._phase, self._phase_ends_at = CallPhase.IDLE, int(now)
         self._topology = local.replica.topology
         """The topology with which the current round began."""
@@ -115,6 +117,10 @@ class FeedCall:
         self._copies = CopySearch(None, self._topology, ())
         self._responses: dict[NodeNumber, JournalResponse] = {}
         self._scanned: ListResult | Failure | None = None
+        self._changes: list[KeyChange] = []
+        """The changes that `_cursor` has passed. Every page with that cursor must have them."""
+        self._sizes: dict[StorageKey, int] = {}
+        self._expiries: list[ExpiryReport] = []
         self._is_woken = self._is_caught_up = self._has_advanced = False
         self._failures: list[Failure] = []
         """The failures of the rounds since the last successful one."""
@@ -186,8 +192,6 @@ class FeedCall:
         self._region = region if is_bound or reads_within(topology, keyspace, region) else ""
         if self._local.coordinator.clock_is_off:
             self.result = self._unavailable(CLOCK_IS_OFF)
-        elif cursor is not None and cursor.snapshot:
-            self._start_scan(cursor, at)
         else:
             self._cursor = cursor and gaps.bound_to(
                 gaps.with_members(cursor, topology), topology, self._region
@@ -199,7 +203,8 @@ class FeedCall:
         members = gaps.members_in(self._topology, self._region)
         places = self._cursor.places if self._cursor else {}
         share = max(_ENTRIES_MIN, request.limit * request.keyspace.n // len(self._topology.members))
-        wake_ms = 2 * REFRESH_US // 1_000 if places and at.now < self._waits_until else 0
+        will_wait = places and not self._in_snapshot and at.now < self._waits_until
+        wake_ms = 2 * REFRESH_US // 1_000 if will_wait else 0
         self.round_id = local.replica.request_ids.next(CLIENT_SCAN_TAG)
         self._responses = {}
         self._awaited = []
@@ -207,9 +212,13 @@ class FeedCall:
         for member in filter(local.coordinator.is_healthy, members):
             self._awaited.append((member, 0))
             place, limit = places.get(member, Place(0, 0)), share if member in places else 0
-            at.out.send(member, JournalRequest(self.round_id, self.filter, *place, limit, wake_ms))
+            at.out.send(member, self._journal_request(place, limit)._replace(wake_ms=wake_ms))
         self._request_copies(share, at)
         self._enter(CallPhase.JOURNALS, min(at.now + _RESPONSE_US, self._halfway(at)))
+
+    def _journal_request(self, place: Place, limit: int) -> JournalRequest:
+        keeps = self.request.reports_expiries
+        return JournalRequest(self.round_id, self.filter, *place, limit, keeps_expiries=keeps)
 
     def _request_copies(self, limit: int, at: Moment) -> None:
         # A cursor does not know the region of a member that came and went since its last page.
@@ -217,7 +226,7 @@ class FeedCall:
         holders = [each for each in members if levels.supports(each, FeatureLevel.JOURNAL_COPIES)]
         self._copies = CopySearch(self._cursor, self._topology, holders)
         for former, place in self._copies.places.items():
-            request = JournalRequest(self.round_id, self.filter, *place, limit, member=former)
+            request = self._journal_request(place, limit)._replace(member=former)
             for holder in filter(self._local.coordinator.is_healthy, holders):
                 self._awaited.append((holder, former))
                 at.out.send(holder, request)
@@ -266,7 +275,11 @@ class FeedCall:
             self._expire(gaps.describe(cursor, self._topology))
             return
         cursor = cursor._replace(time_ms=expiry_time(cursor, self._responses, at.wall_ms))
-        self._start_reads(JournalPage(cursor, self._responses, self.request.limit), at)
+        is_due = not self._in_snapshot or are_journals_due(
+            self._responses, self.request.keyspace, cursor.time_ms
+        )
+        limit = self.request.limit if is_due else 0
+        self._start_reads(JournalPage(cursor, self._responses, limit), at)
 
     def _create_cursor(self, at: Moment) -> None:
         """Note the journals' ends. A snapshot lists nothing before that."""
@@ -282,8 +295,9 @@ class FeedCall:
         )
 
     def _start_scan(self, cursor: Cursor, at: Moment) -> None:
+        rest = self.request._replace(limit=self.request.limit - len(self._changes))
         scan = scan_request(
-            self.request, cursor.snapshot, self._topology, self._scope,
+            rest, cursor.snapshot, self._topology, self._scope,
             number=self._local.expect(self._on_scanned), deadline_us=self._halfway(at),
         )  # fmt: skip
         self._enter(CallPhase.SCAN, self._ends_at)
@@ -299,9 +313,9 @@ class FeedCall:
         if isinstance(scanned, Failure):
             self._retry(scanned, at)
         elif scanned is not None:
-            cursor = self._cursor._replace(time_ms=expiry_time(self._cursor, {}, at.wall_ms))
             bits = self._topology.partition_bits
-            self._start_reads(SnapshotPage(cursor, self.request, scanned, bits), at)
+            page = SnapshotPage(self._cursor, self.request, scanned, bits, self._sizes)
+            self._start_reads(page, at)
 
     # ---- reading the keys ----------------------------------------------------------------
 
@@ -320,24 +334,43 @@ class FeedCall:
             self._end_round(at)
 
     def _end_round(self, at: Moment) -> None:
-        changes, cursor = self._page.finish(self._reads.states)
-        failure, is_at_end = self._reads.failure, False
-        if not self._in_snapshot:
+        page, states = self._page, self._reads.states
+        changes, cursor = page.finish(states)
+        failure, is_caught_up = self._reads.failure, False
+        self._changes += changes
+        if isinstance(page, JournalPage):
+            if self.request.reports_expiries:
+                self._expiries += page.expiries(cursor)
             missing = self._missing(cursor)
             is_at_end = all(cursor.places[m].position >= r.end for m, r in self._responses.items())
-            if is_at_end and gaps.may_miss_writes(
+            is_caught_up = is_at_end and not self._in_snapshot
+            if is_caught_up and gaps.may_miss_writes(
                 cursor, self._topology, self.request.keyspace, missing
             ):
                 failure = self._too_few_journals(cursor)
             if gaps.may_close_gaps(missing, is_at_end=is_at_end):
                 cursor = cursor._replace(gaps={}, complete_epoch=cursor.epoch)
-        self._cursor, self._is_caught_up = cursor, is_at_end and failure is None
-        if changes:
-            self._answer(changes)
+        self._cursor, self._is_caught_up = cursor, is_caught_up and failure is None
+        may_go_on = failure is None and at.now < self._ends_at
+        if self._in_snapshot and isinstance(page, JournalPage) and may_go_on:
+            self._sizes = {change.key: states[change.key].size for change in changes}
+            self._continue_snapshot(cursor, at)
+        elif self._changes or self._expiries:
+            self._answer()
         elif failure is not None:
             self._retry(failure, at)
         elif not self._reads.in_flight:
             self._after_empty_round(at)
+
+    def _continue_snapshot(self, cursor: Cursor, at: Moment) -> None:
+        """Fill the rest of a page with scanned keys, once the journals have had their share."""
+        is_behind = any(each.reached < each.end for each in self._responses.values())
+        if len(self._changes) >= self.request.limit or sum(self._sizes.values()) >= PAGE_BYTES:
+            self._answer()
+        elif is_behind and not self._changes and at.now < min(self._works_until, self._halfway_at):
+            self._begin_round(at)
+        else:
+            self._start_scan(cursor, at)
 
     def _after_empty_round(self, at: Moment) -> None:
         self._failures, self._has_advanced = [], True
@@ -365,14 +398,18 @@ class FeedCall:
 
     # ---- results -------------------------------------------------------------------------
 
-    def _answer(self, changes: Sequence[KeyChange] = ()) -> None:
+    def _answer(self) -> None:
         assert self._cursor is not None
         cursor = encode_cursor(self._cursor)
         self.result = ChangesResult(
-            self.request.id, tuple(changes), cursor, self._is_caught_up, self._in_snapshot
-        )
+            self.request.id, tuple(self._changes), cursor, self._is_caught_up, self._in_snapshot,
+            tuple(self._expiries),
+        )  # fmt: skip
 
     def _retry(self, failure: Failure, at: Moment) -> None:
+        if self._changes:
+            self._answer()  # The next call meets the failure again.
+            return
         failure = failure._replace(id=self.request.id)
         if len(self._failures) == len(_BACKOFFS_US):
             self.result = failure
@@ -385,9 +422,9 @@ class FeedCall:
             self._end_round(at)
         if self.result is not None:
             return
-        if self._failures:
+        if self._failures and not self._changes:
             self.result = self._failures[-1]
-        elif self._has_advanced:
+        elif self._has_advanced or self._changes:
             self._answer()
         else:
             self.result = failed(self.request, ErrorCode.TIMEOUT, "the deadline passed")

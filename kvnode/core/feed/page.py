@@ -1,7 +1,8 @@
 """Chooses the journal entries of one page, and advances the cursor over those that were read.
 
 Invariants:
-- A position passes an entry only if the consumer gets, or has got, a state that includes it.
+- A position passes an entry only if the consumer gets, or has got, a state that includes it, or if
+  a later entry of the same journal supersedes it (kvnode.core.journal.look_ahead).
 - A page has each key once, and exceeds `PAGE_BYTES` only by its last key.
 """
 
@@ -9,13 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 from heapq import merge
+from itertools import starmap
+from operator import itemgetter
 
 from kvnode.core.constants import PAGE_BYTES
 from kvnode.core.feed.cursor import Cursor
 from kvnode.core.feed.gaps import Responses
 from kvnode.core.feed.key_reads import KeyState, Sources, hash_of
-from kvnode.core.feed_calls import ChangeKind, KeyChange
-from kvnode.core.journal_messages import JournalEntry
+from kvnode.core.feed_calls import ChangeKind, ExpiryReport, KeyChange
+from kvnode.core.journal_messages import JournalEntry, JournalResponse
 from kvnode.core.keys import StorageKey, is_member, sort_part_at
 from kvnode.core.messages import NodeNumber
 
@@ -36,11 +39,12 @@ class JournalPage:
 
     def _choose(self, limit: int) -> None:
         responses, sources, recent = self._responses, self.sources, {*self.cursor.recent}
-        journals = [[(e.time, member, e) for e in r.entries] for member, r in responses.items()]
-        # If the other journals ran ahead of a truncated one, their keys would be delivered twice.
-        last = {m: r.entries[-1] for m, r in responses.items() if r.entries and r.reached < r.end}
         is_full = False
-        for _, member, entry in merge(*journals):
+        for _, member, entry in merge(*starmap(_timeline, responses.items()), key=itemgetter(0, 1)):
+            if entry is None:
+                # If other journals ran ahead of a truncated one, their keys would come twice.
+                is_full = True
+                continue
             if member in self._stops or is_repeat(entry, recent):
                 continue
             if entry.key not in sources:
@@ -51,7 +55,6 @@ class JournalPage:
                     sources.setdefault(key, {})
             sources[entry.key][member] = entry.fingerprint
             self._entries.append((member, entry))
-            is_full = is_full or entry is last.get(member)
 
     def finish(self, states: Mapping[StorageKey, KeyState]) -> tuple[list[KeyChange], Cursor]:
         """Return the page's changes and its cursor, given the keys that could be read."""
@@ -90,6 +93,17 @@ class JournalPage:
                 changes[index] = KeyChange(key, ChangeKind.EXPIRED, expired)
         return changes
 
+    def expiries(self, cursor: Cursor) -> list[ExpiryReport]:
+        """Return the expiries in the entries that a result of `finish` has passed."""
+        return [
+            ExpiryReport(entry.key, entry.expired_ms, member)
+            for member, response in self._responses.items()
+            for entry in response.entries
+            if entry.expired_ms and entry.position <= cursor.places[member].position
+            # The removal of a record is journaled with its expiry time, even if that is to come.
+            if entry.fingerprint or entry.expired_ms <= cursor.time_ms
+        ]
+
     def fingerprints(self, delivered: Mapping[StorageKey, KeyState]) -> list[int]:
         """Return the fingerprints to remember. They are those of the states that were read, because
         a read misses the state of an entry whose member no longer replicates the key.
@@ -105,6 +119,17 @@ def is_repeat(entry: JournalEntry, recent: Set[int]) -> bool:
 def expiry_time(cursor: Cursor, responses: Responses, wall_ms: int) -> int:
     """Return a time at which every value has expired that a journal or a page has called so."""
     return max(wall_ms, cursor.time_ms, *(each.expired_until for each in responses.values()))
+
+
+def _timeline(
+    member: NodeNumber, response: JournalResponse
+) -> list[tuple[int, NodeNumber, JournalEntry | None]]:
+    """Return a response's entries with their times, and then None if the journal continues."""
+    entries, time = response.entries, response.reached_time
+    if not time and entries:
+        time = entries[-1].time
+    end = [(time, member, None)] if time and response.reached < response.end else []
+    return [*[(entry.time, member, entry) for entry in entries], *end]
 
 
 def _needed_for(key: StorageKey) -> tuple[StorageKey, ...]:

@@ -1,6 +1,10 @@
 """The pages of a snapshot: a scan finds the keys, which are then read like any changed key.
 
-Invariant: the snapshot leaves out a key only if a whole quorum has no value for it.
+A snapshot can take longer than the journals keep their entries. A page therefore begins with the
+changes from the journals whenever those could otherwise be trimmed unread.
+
+Invariant: the snapshot leaves out a key only if a whole quorum has no value for it, or if the same
+page has a change for it.
 """
 
 from __future__ import annotations
@@ -9,6 +13,7 @@ from collections.abc import Mapping
 
 from kvnode.core.constants import PAGE_BYTES
 from kvnode.core.feed.cursor import Cursor
+from kvnode.core.feed.gaps import Responses
 from kvnode.core.feed.key_reads import KeyState, Sources
 from kvnode.core.feed_calls import ChangeKind, ChangesRequest, KeyChange
 from kvnode.core.key_ranges import keys_of, next_in_range
@@ -21,8 +26,21 @@ from kvnode.core.keys import (
     partition_of_key,
 )
 from kvnode.core.ring.quorums import Scope, complete_r
-from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
+from kvnode.core.versions.hlc import LOGICAL_BITS
+
+_RETENTION_SHARE = 4
+"""A snapshot leaves an entry unread for this fraction of the retention: one quarter."""
+
+
+def are_journals_due(responses: Responses, keyspace: Keyspace, time_ms: int) -> bool:
+    """Return whether the unread entries are too old or too many to wait for the snapshot's end."""
+    oldest = (time_ms - 1_000 * keyspace.feed_s // _RETENTION_SHARE) << LOGICAL_BITS
+    return any(
+        each.reached < each.end or (each.entries and each.entries[0].time < oldest)
+        for each in responses.values()
+    )
 
 
 def scan_request(
@@ -45,24 +63,32 @@ def scan_request(
 
 
 class SnapshotPage:
-    """The keys of one page of a snapshot, in `sources`."""
+    """The keys of one page of a snapshot, in `sources`. `taken` has the size of each change that
+    the page already has from the journals.
+    """
 
     def __init__(
-        self, cursor: Cursor, request: ChangesRequest, scanned: ListResult, bits: int
+        self,
+        cursor: Cursor,
+        request: ChangesRequest,
+        scanned: ListResult,
+        bits: int,
+        taken: Mapping[StorageKey, int],
     ) -> None:
-        self.cursor = cursor
+        self.cursor, self._taken_bytes = cursor, sum(taken.values())
         shard, shards = request.shard
         self.sources: Sources = {
             row.key: {}
             for row in scanned.listed
             if partition_of_key(row.key, bits) % shards == shard and not is_part(row.key)
+            if row.key not in taken
         }
         self._end = scanned.place and _next_place(scanned.place, request, bits)
 
     def finish(self, states: Mapping[StorageKey, KeyState]) -> tuple[list[KeyChange], Cursor]:
         """Return the page's changes and its cursor, given the keys that could be read."""
         changes: list[KeyChange] = []
-        size = 0
+        size = self._taken_bytes
         for key in self.sources:
             if size >= PAGE_BYTES or key not in states:
                 return changes, self.cursor._replace(snapshot=key)

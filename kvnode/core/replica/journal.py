@@ -7,7 +7,7 @@ Invariants:
 - An entry is in the same write batch as the change that it reports.
 - A keyspace's entries after its `trimmed` position are all stored.
 - A value that expires gets an entry that reports it as expired or removed. The expiry scan adds
-  that entry, unless the value is stored behind the scan or removed ahead of it.
+  that entry, unless the value is stored behind the scan, or replaced or removed ahead of it.
 - A node that has never had a feed stores nothing.
 """
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from kvnode.core.batch import Change, Family, WriteBatch
 from kvnode.core.journal_messages import JournalSource
@@ -93,10 +94,16 @@ def _last_passed(expiries: Sequence[int], time_ms: int) -> int:
 
 
 def _expired_at(key: StorageKey, data: bytes, expiries: Sequence[int], time_ms: int) -> int:
-    """Return when a record's last value expired, or 0 if it is deleted or has a value at a time."""
-    if expiries:
-        return last if (last := max(expiries)) <= time_ms else 0
-    return proposed_expiry(key, data)
+    """Return when a record's newest value expired, or 0 if it is deleted or has a value then."""
+    if not expiries:
+        return proposed_expiry(key, data)
+    if max(expiries) > time_ms:
+        return 0
+    if expiry_of(data) != UNDECIDED:
+        return expiries[0]
+    record = decode(key, data, is_verified=True)
+    newest = max(type_of(record).visible(record.versions, 0), key=attrgetter("timestamp"))
+    return 0 if newest.is_tombstone else newest.expires_ms
 
 
 def proposed_expiry(key: StorageKey, data: bytes) -> int:
@@ -162,7 +169,9 @@ class Journal:
         self._clock = clock
         self._discarded: list[bytes] = []
         self._expired: dict[tuple[StorageKey, int], int] = {}
-        """The times of the pending entries that report an expiry, by key and fingerprint."""
+        """The times of the pending entries that report an expiry, by key and fingerprint. Such an
+        entry is saved even if the key has changed again in the same turn.
+        """
         self._saved = (0, 0)
         """The stored values of `expired_until` and `scanned_until`."""
 
@@ -283,7 +292,9 @@ class Journal:
         else:
             self.pending[name] = {key: state}
 
-    def on_stored(self, key: StorageKey, old: bytes | None, new: bytes, *, is_open: bool) -> None:
+    def on_stored(
+        self, key: StorageKey, old: bytes | None, new: bytes, wall_ms: int, *, is_open: bool
+    ) -> None:
         """Journal a key's new record. `is_open` says whether that has an unresolved conflict."""
         if keyspace := self.keyspace_for(key):
             expiries = _expiries(key, new)
@@ -292,7 +303,14 @@ class Journal:
             self.add(key, state := 0 if is_open else state)
             if expired_ms := _expired_at(key, new, expiries, self.expired_until):
                 self._expired[key, state] = expired_ms
-            self._move_timers(keyspace, key, _expiries(key, old), expiries)
+            before = _expiries(key, old)
+            self._move_timers(keyspace, key, before, expiries)
+            if old and before and (last := max(before)) <= max(wall_ms, self.expired_until):
+                is_scanned = last <= self.scanned_until and not keyspace.backfill_from
+                if not is_scanned and last != max(expiries, default=0):
+                    # The old value has expired, and its timer would find only the new one.
+                    state = state_fingerprint(key, old, last)
+                    self._expired[key, state] = _expired_at(key, old, before, last)
 
     def on_copied(self, key: StorageKey, data: bytes) -> None:
         """Handle a record that was streamed here, or is older than the feed. Its write needs no
@@ -362,6 +380,11 @@ class Journal:
             if (keyspace := self.keyspaces.get(name) or self.copies.get(name)) is None:
                 continue
             keys, states = [*entries], [*entries.values()]
+            if self._expired:
+                earlier = [
+                    each for each in self._expired if entries.get(each[0], each[1]) != each[1]
+                ]
+                keys[:0], states[:0] = [key for key, _ in earlier], [state for _, state in earlier]
             for start in range(0, len(keys), BLOCK_ENTRIES):
                 some = keys[start : start + BLOCK_ENTRIES]
                 keyspace.last = self.end = self.end + len(some)

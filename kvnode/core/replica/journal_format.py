@@ -10,6 +10,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
+from typing import cast
 
 from kvnode.core.journal_messages import JournalEntry, JournalSource
 from kvnode.core.keys import StorageKey
@@ -90,6 +91,14 @@ def encode_block(
         times = map(expiries.get, zip(keys, fingerprints, strict=True))
         block += b"".join([_EXPIRY.pack(index, ms) for index, ms in enumerate(times) if ms])
     return block
+
+
+def block_keys(block: bytes) -> list[StorageKey]:
+    """Return the keys of a block's entries, at a fraction of the cost of `decode_block`."""
+    _, size = _HEADER.unpack_from(block)
+    lengths = struct.unpack_from(f"<{size}I", block, _HEADER.size + 8 * size)
+    bounds = pairwise(accumulate(lengths, initial=_HEADER.size + 12 * size))
+    return cast("list[StorageKey]", [block[start:end] for start, end in bounds])
 
 
 def decode_block(name: bytes, block: bytes) -> Iterator[JournalEntry]:

@@ -465,7 +465,7 @@ class RecordStore:
             elif new and is_copy:
                 self.journal.on_copied(key, new)
             elif new:
-                self.journal.on_stored(key, old, new, is_open=is_open)
+                self.journal.on_stored(key, old, new, self.wall_ms, is_open=is_open)
             elif old:
                 self.journal.on_removed(key, old)
         if (counts := self.live_bytes.keyspaces) and (name := key[8 : key.index(0, 8)]) in counts:
@@ -484,7 +484,7 @@ class RecordStore:
         on an entry at each of the w replicas that acknowledge a write.
         """
         if self.journal.keyspace_for(key) and (data := self._records[key]):
-            self.journal.on_stored(key, data, data, is_open=is_open(record))
+            self.journal.on_stored(key, data, data, self.wall_ms, is_open=is_open(record))
             if keyspace_of(key) not in self._periodic:
                 self._unsynced.add(key, self.turn)
 

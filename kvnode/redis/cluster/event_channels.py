@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator
 from typing import Final
 
+from kvnode.core.keys import StorageKey, decode_key, is_plain, keyspace_of
 from kvnode.core.ring.keyspaces.notification_flags import enabled_classes
+from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Keyspace
 from kvnode.core.users.rights import Role, User
 from kvnode.redis.cluster.keyspaces import DATABASES
@@ -25,6 +28,7 @@ _EVENTS_BY_CLASS: Final = {
     "zremrangebyrank zremrangebyscore zunionstore",
     "t": "xadd xdel xtrim",
     "x": "expired",
+    "e": "evicted",
     "n": "new",
     "m": "keymiss",
 }
@@ -46,6 +50,14 @@ def messages_of(keyspace: Keyspace | None, event: str, key: bytes) -> list[Publi
         for flag, channel, message in forms
         if flag in keyspace.notify_keyspace_events
     ]
+
+
+def eviction_messages(topology: Topology, keys: Iterable[StorageKey]) -> Iterator[Publication]:
+    """Yield the messages for evicted keys. The entries of collections have none."""
+    keyspaces = {each.stored: each for each in topology.keyspaces if each.notify_keyspace_events}
+    for key in filter(is_plain, keys) if keyspaces else ():
+        keyspace = keyspaces.get(keyspace_of(key))
+        yield from messages_of(keyspace, "evicted", decode_key(key).partition_part)
 
 
 def may_receive_events(user: User, channel: bytes) -> bool:

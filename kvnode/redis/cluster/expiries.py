@@ -5,7 +5,7 @@ subscribers reads the whole feed, and delivers only to its own connections.
 
 Invariants:
 - No feed is read unless its keyspace announces expiries and a subscription could match them.
-- The feed can repeat a change. An expiry that is still remembered is not announced again.
+- An expiry is announced once, whatever has become of its key (kvnode.core.feed.expiries).
 - Repairs and transfers journal old expiries again. None from before a consumer began is announced.
 """
 
@@ -13,14 +13,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
-from kvnode.core.feed_calls import ChangeKind, KeyChange
+from kvnode.core.feed.expiries import ExpiryTally
+from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.keys import decode_key, is_plain
 from kvnode.core.messages import ErrorCode, Failure
 from kvnode.core.node import Node
 from kvnode.core.ring.keyspaces.notification_flags import announces_expiries
+from kvnode.core.ring.scopes import node_scope
 from kvnode.redis.cluster.event_channels import messages_of
 from kvnode.redis.cluster.relay import Relay
 from kvnode.runtime.access.principals import ANYBODY
@@ -31,8 +32,6 @@ from kvnode.runtime.peers.publications import Publication
 
 log = logging.getLogger(__name__)
 
-REMEMBERED_EXPIRIES = 100_000
-"""The most expiries that a node remembers. A repeat of an older one is announced again."""
 _WAIT_MS = 10_000
 _RETRY_S = 0.25
 
@@ -45,7 +44,7 @@ class ExpiryAnnouncer:
     ) -> None:
         self._node, self._feeds, self._relay, self._fail = node, feeds, relay, fail
         self._consumers: dict[str, asyncio.Task[None]] = {}
-        self._announced: OrderedDict[int, None] = OrderedDict()
+        self._tally = ExpiryTally()
 
     def refresh(self) -> None:
         """Start and stop consumers, according to the current subscriptions and settings."""
@@ -77,8 +76,7 @@ class ExpiryAnnouncer:
             if not isinstance(page, Failure):
                 cursor, delivered = page.cursor, asyncio.Event()
                 since_ms = min(since_ms, wall_ms())  # The clock may have been set back.
-                recent = (each for each in page.changes if each.state.expires_ms >= since_ms)
-                self._relay.receive([*self._messages(name, recent)], delivered.set)
+                self._relay.receive([*self._messages(name, page, since_ms)], delivered.set)
                 await delivered.wait()
             elif cursor and page.code in (ErrorCode.CURSOR_EXPIRED, ErrorCode.INVALID_REQUEST):
                 log.info("expiry_notifications_restarted keyspace=%s why=%s", name, page.message)
@@ -86,18 +84,9 @@ class ExpiryAnnouncer:
             else:
                 await asyncio.sleep(_RETRY_S)
 
-    def _messages(self, name: str, changes: Iterable[KeyChange]) -> Iterator[Publication]:
-        keyspace = self._node.topology.keyspace(name)
-        for change in changes:
-            if change.kind is ChangeKind.EXPIRED and is_plain(change.key) and self._is_new(change):
-                yield from messages_of(keyspace, "expired", decode_key(change.key).partition_part)
-
-    def _is_new(self, change: KeyChange) -> bool:
-        """Remember an expiry, and return whether it was unknown."""
-        identity = hash((change.key, change.state.expires_ms))
-        if identity in self._announced:
-            return False
-        self._announced[identity] = None
-        if len(self._announced) > REMEMBERED_EXPIRIES:
-            self._announced.popitem(last=False)
-        return True
+    def _messages(self, name: str, page: ChangesResult, since_ms: int) -> Iterator[Publication]:
+        topology = self._node.topology
+        keyspace, scope = topology.keyspace(name), node_scope(topology, self._node.replica.number)
+        for key, expired_ms in self._tally.add(page, topology, scope):
+            if expired_ms >= since_ms and is_plain(key):
+                yield from messages_of(keyspace, "expired", decode_key(key).partition_part)

@@ -72,6 +72,12 @@ class Relay:
             yield from wait(asyncio.sleep(self._end_pass()))
         return count
 
+    def announce(self, batch: Sequence[Publication]) -> None:
+        """Send the node's own messages to all nodes. Unlike a client, the node cannot wait."""
+        for queue in self.queues():
+            self.dropped += sum(not queue.offer(each) for each in batch)
+        self.receive(batch, lambda: None)
+
     def receive(self, batch: Sequence[Publication], on_delivered: Callable[[], None]) -> None:
         """Deliver a batch locally after those that arrived earlier, then call `on_delivered`."""
         self._arrived.append((iter(batch), on_delivered))

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
 from time import monotonic
 
 import kvnode.redis.commands.catalog  # noqa: F401 (fills the command table)
+from kvnode.core.keys import StorageKey
 from kvnode.core.node import Node
 from kvnode.core.settings import Limits
 from kvnode.redis.cluster.discovery import Discovery
+from kvnode.redis.cluster.event_channels import eviction_messages
 from kvnode.redis.cluster.expiries import ExpiryAnnouncer
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
 from kvnode.redis.commands.subscriber_counts import renew_cluster_clients
@@ -194,6 +196,11 @@ class RedisService:
         self.expiries.refresh()
         renew_cluster_clients(self.host)
         self._report_missing_majority()
+
+    def on_evicted(self, keys: Iterable[StorageKey]) -> None:
+        """Publish the notifications for the keys that this node has evicted."""
+        if messages := [*eviction_messages(self.host.node.topology, keys)]:
+            self.host.relay.announce(messages)
 
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""

@@ -75,11 +75,13 @@ class FeedService:
             request: The request, which has not been validated.
             principal: The caller, who needs the read right on the prefix.
             is_internal: The caller is a job of this node, which `FEED_CALLS_MAX` does not refuse.
+                Its pages have the replicas' reports of expiries.
         """
         try:
             self._require_available(request, is_internal=is_internal)
             _require_right(request, principal)
-            page = await self._run(request, principal)
+            valid = self._validate(request)._replace(reports_expiries=is_internal)
+            page = await self._run(valid, request, principal)
         except InvalidOperation as exc:
             retry_ms = OVERLOADED_RETRY_MS if exc.code is ErrorCode.OVERLOADED else 0
             page = Failure(0, exc.code, Outcome.NONE, str(exc), retry_ms, ())
@@ -127,8 +129,9 @@ class FeedService:
             text = f"this node has not received topology version (epoch) {epoch} yet"
             raise InvalidOperation(text, ErrorCode.UNAVAILABLE)
 
-    async def _run(self, request: FeedRequest, principal: Principal) -> ChangesResult | Failure:
-        valid = self._validate(request)
+    async def _run(
+        self, valid: ChangesRequest, request: FeedRequest, principal: Principal
+    ) -> ChangesResult | Failure:
         self._calls[valid.id] = asyncio.get_running_loop().create_future()
         call = self._calls[valid.id]
         self._submit(ClientChanges(_SESSION, valid))

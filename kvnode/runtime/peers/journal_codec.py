@@ -32,7 +32,8 @@ def decode_journal_filter(row: peer_pb2.JournalFilter) -> JournalFilter:
 
 def encode_journal_request(row: peer_pb2.JournalRequest, request: JournalRequest) -> None:
     """Encode a request into an empty protobuf message."""
-    row.id, wanted, row.journal_id, row.after, row.limit, row.wake_ms, row.member = request
+    row.id, wanted, row.journal_id, row.after, row.limit, row.wake_ms = request[:6]
+    row.member, row.keeps_expiries = request.member, request.keeps_expiries
     encode_journal_filter(row.filter, wanted)
 
 
@@ -40,8 +41,9 @@ def decode_journal_request(row: peer_pb2.JournalRequest) -> JournalRequest:
     """Decode a request. Raise ValueError if its filter is invalid."""
     wanted = decode_journal_filter(row.filter)
     return JournalRequest(
-        row.id, wanted, row.journal_id, row.after, row.limit, row.wake_ms, row.member
-    )
+        row.id, wanted, row.journal_id, row.after, row.limit, row.wake_ms, row.member,
+        row.keeps_expiries,
+    )  # fmt: skip
 
 
 def encode_journal_copy(row: peer_pb2.JournalCopy, copy: JournalCopy) -> None:
@@ -73,7 +75,7 @@ def encode_journal_response(row: peer_pb2.JournalResponse, response: JournalResp
     row.id, row.status, row.journal_id = response.id, response.status, response.journal_id
     row.trimmed, row.end, row.reached = response.trimmed, response.end, response.reached
     row.expired_until, row.will_wake = response.expired_until, response.will_wake
-    row.member = response.member
+    row.member, row.reached_time = response.member, response.reached_time
     if response.entries:
         positions, times, fingerprints, keys, expiries = zip(*response.entries, strict=True)
         row.position.extend(positions)
@@ -96,5 +98,5 @@ def decode_journal_response(row: peer_pb2.JournalResponse) -> JournalResponse:
     )
     return JournalResponse(
         row.id, Status(row.status), row.journal_id, row.trimmed, row.end, row.expired_until,
-        entries, row.reached, row.will_wake, row.member,
+        entries, row.reached, row.will_wake, row.member, row.reached_time,
     )  # fmt: skip

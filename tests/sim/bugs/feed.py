@@ -3,13 +3,14 @@
 from contextlib import nullcontext
 from unittest.mock import patch
 
-from kvnode.core.feed import gaps, key_reads, page
+from kvnode.core.feed import expiries, gaps, key_reads, page, snapshot
 from kvnode.core.feed.cursor import Place
 from kvnode.core.feed.snapshot import SnapshotPage
 from kvnode.core.journal import handoff
 from kvnode.core.journal.backfill import TimerBackfill
 from kvnode.core.journal.expiry import ExpiryScan
 from kvnode.core.journal.handoff import JournalHandoff
+from kvnode.core.journal.look_ahead import LookAhead
 from kvnode.core.journal.subscriptions import is_in_shard
 from kvnode.core.messages import WriteKind
 from kvnode.core.quorum.coordinator import Coordinator
@@ -94,13 +95,40 @@ def _store_id_is_kept():
 @mutant("copies journaled", breaks="15-few-repeats")
 def _silent_copies():
     """A replica journals the records that are streamed to it."""
-    return [(Journal, "on_copied", lambda it, key, new: it.on_stored(key, b"", new, is_open=False))]
+
+    def as_a_write(journal, key, new):
+        journal.on_stored(key, b"", new, 0, is_open=False)
+
+    return [(Journal, "on_copied", as_a_write)]
 
 
 @mutant("fingerprints forgotten", breaks="15-few-repeats")
 def _recent():
     """Each replica's entry of a write causes an event."""
     return everywhere(page.is_repeat, _nothing)
+
+
+@mutant("superseded entries returned", breaks="15-few-repeats")
+def _look_ahead():
+    """A member returns every entry of a key."""
+    return [(LookAhead, "is_superseded", _nothing)]
+
+
+@mutant("last entry skipped", breaks="15-caught-up")
+def _last_entry():
+    """A member also leaves out the entry that supersedes the others."""
+    is_superseded = LookAhead.is_superseded
+
+    def or_is_last(ahead, entry, end):
+        return is_superseded(ahead, entry._replace(position=entry.position - 1), end)
+
+    return [(LookAhead, "is_superseded", or_is_last)]
+
+
+@mutant("snapshot leaves the journals unread", breaks="15-outlasts-retention")
+def _journals_in_snapshot():
+    """A snapshot delivers no changes until its scan has ended."""
+    return everywhere(snapshot.are_journals_due, _nothing)
 
 
 @mutant("shard ignored", breaks="15-as-requested")
@@ -116,6 +144,23 @@ def _shards():
 def _expiry_scan():
     """A value expires without an entry."""
     return _without_entries(ExpiryScan, "on_scanned")
+
+
+@mutant("replaced expiries not journaled", breaks="15-exact-expiries")
+def _replaced_expiries():
+    """Only the expiry scan finds that a value has expired."""
+    on_stored = Journal.on_stored
+
+    def without_clock(journal, key, old, new, _wall_ms, *, is_open):
+        on_stored(journal, key, old, new, 0, is_open=is_open)
+
+    return [(Journal, "on_stored", without_clock)]
+
+
+@mutant("one replica confirms an expiry", breaks="15-exact-expiries")
+def _expiry_quorum():
+    """A stale replica's report of an expiry is believed."""
+    return everywhere(expiries.is_quorum, lambda *_: True)
 
 
 @mutant("expiry by the local clock", breaks="15-equals-store")
@@ -198,8 +243,8 @@ def _ends_first():
     """A cursor begins at the ends that the journals have after its snapshot."""
     finish, with_losses = SnapshotPage.finish, gaps.with_losses
 
-    def without_places(snapshot, states):
-        changes, cursor = finish(snapshot, states)
+    def without_places(snapshot_page, states):
+        changes, cursor = finish(snapshot_page, states)
         return changes, cursor._replace(places={})
 
     def from_the_ends(cursor, responses):

@@ -15,6 +15,7 @@ from functools import partial, reduce
 
 from kvnode.core.batch import Family
 from kvnode.core.feed.cursor import Cursor, Place, decode_cursor
+from kvnode.core.feed.expiries import ExpiryTally
 from kvnode.core.feed_calls import ChangeKind, ChangesRequest, ChangesResult, KeyChange
 from kvnode.core.journal_messages import JournalSource
 from kvnode.core.keys import StorageKey, decode_key, is_member, is_part, keyspace_of
@@ -57,6 +58,9 @@ class FeedView:
         self._world, self._name, self._typed = world, name, typed
         self._earlier: dict[StorageKey, KeyChange] = {}
         """The event that no later one of its key may fall behind."""
+        self.expiries: list[tuple[StorageKey, int]] = []
+        """The expiries that a node would have announced, with their times."""
+        self._tally = ExpiryTally()
         self.start_again()
 
     def start_again(self) -> None:
@@ -83,6 +87,8 @@ class FeedView:
             self._skips.append((began_us, world.now_us))
         for change in page.changes:
             self._on_change(change, is_saved=is_saved)
+        if self.request.reports_expiries:
+            self.expiries += self._tally.add(page, world.topology, None)
         if page.caught_up:
             self.caught_up_us = began_us
             self._check_caught_up()

@@ -83,6 +83,12 @@ class FeedStage(Stage):
         if self.view.latest[self.key] is not before:
             self.world.fail(self.key, "a state is delivered again", name="15-few-repeats")
 
+    def expect_expiries(self, count):
+        """Check that the consumer catches up, and that it has found this many expiries."""
+        assert self.catch_up(), "the history went otherwise"
+        if (found := len(self.view.expiries)) != count:
+            self.world.fail(self.key, f"{found} expiries, not {count}", name="15-exact-expiries")
+
     def kill(self, node):
         """Cut a node's power, and wait until the others have noticed."""
         self.world.hosts[node].kill(keeps=False)

@@ -132,6 +132,7 @@ class RedisSite(Site):
             on_alarm=self.alarms.append,
             fail=self.pump.fail,
         )
+        self.pump._on_evicted = self.redis.on_evicted
 
     def _create_server(self) -> None:
         """Open no socket."""

@@ -3,12 +3,14 @@
 import asyncio
 import shlex
 import shutil
+from dataclasses import replace
 
 import pytest
 
 from kvnode.core.feed_calls import ChangeKind, ChangesResult, KeyChange
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import GetResult
+from kvnode.core.ring.topology import Evict
 from kvnode.core.users.rights import Right, Role
 from kvnode.core.writes.put import Put
 from kvnode.redis.cluster import expiries
@@ -19,7 +21,7 @@ from kvnode.redis.isolation import scripts
 from kvnode.runtime.clients.requests import Write
 from tests.differential.wire import redis_server
 from tests.support.clients.resp import RespClient
-from tests.unit.redis.builders import INCREMENT, PATIENT, fails, on_a_node
+from tests.unit.redis.builders import ALONE, INCREMENT, PATIENT, fails, on_a_node
 from tests.unit.redis.users import READ, WRITE, as_user, connect_as_user
 
 CONFIGURE = "CONFIG", "SET", "notify-keyspace-events"
@@ -98,7 +100,7 @@ def test_commands_publish_the_events_that_redis_does(flags, tmp_path):
             expected.append(b" ".join(message[-2:]).decode())
     if flags == "EAn":
         names = {each.split()[0].partition(":")[2] for each in expected}
-        assert names == CLASS_OF.keys() - {"expired", "keymiss"}
+        assert names == CLASS_OF.keys() - {"evicted", "expired", "keymiss"}
 
     async def test(site):
         db, subscriber = await subscribed(site, flags)
@@ -193,7 +195,36 @@ async def test_expiries_of_every_type_are_announced_once_and_also_after_a_flush(
     assert await received(subscriber) == []
 
 
-@pytest.mark.threshold("kvnode.redis.cluster.expiries.REMEMBERED_EXPIRIES", lowered=True)
+@pytest.mark.slow
+@pytest.mark.parametrize("write", ["SET k 1 NX", "RPUSH k 1"])
+async def test_key_that_is_written_again_right_after_each_expiry_has_all_its_events(site, write):
+    db, subscriber = await subscribed(site, "Ex")
+    await db("SET", "first", 1, "PX", 300)
+    assert (await subscriber.receive())[-1] == b"first"
+    for _ in range(5):
+        await db.pipeline(write, "PEXPIRE k 20")
+        while await db("EXISTS", "k"):  # noqa: ASYNC110 (only a command shows the expiry)
+            await asyncio.sleep(0.005)
+    await db.pipeline("SET k 1 EX 900", "DEL k", "SET last 1 PX 50")
+    assert [(await subscriber.receive())[-1] for _ in range(6)] == [b"k"] * 5 + [b"last"]
+
+
+@pytest.mark.slow
+def test_evicted_keys_of_every_type_are_announced_once():
+    keyspace = replace(ALONE.keyspaces[0], max_bytes=1, evict=Evict.LRU)
+
+    async def test(site):
+        db, subscriber = await subscribed(site, "Ee")
+        writes = parsed("SET a 1; SET b 1 NX; INCR c; HSET h f 1; RPUSH l 1; ZADD z 1 m")
+        await db.pipeline(*writes)
+        events = sorted([(await subscriber.receive())[-2:] for _ in writes])
+        assert events == [[b"__keyevent@0__:evicted", each[1].encode()] for each in writes]
+        assert await received(subscriber) == []
+
+    on_a_node(test, replace(ALONE, keyspaces=(keyspace,)))
+
+
+@pytest.mark.threshold("kvnode.core.feed.expiries.REMEMBERED_EXPIRIES", lowered=True)
 async def test_remembered_expiries_and_those_before_the_subscription_are_dropped(site, monkeypatch):
     def expiry(key, expires_ms):
         state = GetResult(0, None, b"", 1, 0, None, expires_ms)
@@ -204,7 +235,7 @@ async def test_remembered_expiries_and_those_before_the_subscription_are_dropped
     monkeypatch.setattr(expiries, "wall_ms", lambda: 5)
     pages = asyncio.Queue()
     pages.put_nowait(ChangesResult(0, (old, a, b, a, a_again, b, a), b"next", True, False))
-    monkeypatch.setattr(expiries, "REMEMBERED_EXPIRIES", 2)
+    monkeypatch.setattr("kvnode.core.feed.expiries.REMEMBERED_EXPIRIES", 2)
     monkeypatch.setattr(site.clients.feeds, "changes", lambda *_, **__: pages.get())
     _, subscriber = await subscribed(site, "Ex")
     assert [(await subscriber.receive())[-1] for _ in range(4)] == [b"a", b"b", b"a", b"a"]

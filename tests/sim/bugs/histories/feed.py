@@ -123,6 +123,38 @@ def third_replica_gets_a_delivered_write():
     return stage
 
 
+@finds("superseded entries returned", "last entry skipped")
+def two_keys_are_overwritten_in_turn_while_the_consumer_is_away():
+    with tuned({"core READ_BLOCKS": 3}):
+        stage = FeedStage()
+        client = stage.client(*stage.nodes)
+        for number in range(6):
+            client.put(b"other", b"%d" % number)
+            stage.put(b"%d" % number)
+        before = stage.consumer.outcomes["event put"]
+        assert stage.catch_up()
+    if stage.consumer.outcomes["event put"] > before + 2:
+        stage.world.fail(stage.key, "a state is delivered again", name="15-few-repeats")
+    return stage
+
+
+@finds("snapshot leaves the journals unread")
+def snapshot_takes_longer_than_the_retention():
+    stage = FeedStage(keyspace=replace(STRICT, feed_s=2))
+    client = stage.client(*stage.nodes)
+    for number in range(12):
+        client.put(b"%d" % number, b"old")
+    stage.view.request = stage.view.request._replace(limit=2)
+    stage.view.start_again()
+    for number in range(7):
+        stage.page()
+        client.put(b"%d" % number, b"new")
+        stage.run(1)
+    if stage.consumer.outcomes["consume expired"]:
+        stage.world.fail(stage.key, "the cursor has expired", name="15-outlasts-retention")
+    return stage
+
+
 @finds("shard ignored")
 def two_consumers_share_the_keys():
     stage = FeedStage()
@@ -158,6 +190,32 @@ def expiry_is_read_at_a_node_whose_clock_is_behind():
     host.set_clock(-5_000)
     assert stage.catch_up()
     host.set_clock(0)
+    return stage
+
+
+def with_reports_of_expiries():
+    stage = FeedStage()
+    stage.view.request = stage.view.request._replace(reports_expiries=True)
+    return stage
+
+
+@finds("replaced expiries not journaled")
+def key_is_written_again_right_after_each_expiry():
+    stage = with_reports_of_expiries()
+    for number in range(5):
+        stage.put(b"%d" % number, ttl_ms=50)
+    stage.put(b"lasting")
+    stage.expect_expiries(5)
+    return stage
+
+
+@finds("one replica confirms an expiry")
+def replica_misses_the_write_that_prevents_an_expiry():
+    stage = with_reports_of_expiries()
+    stage.put(b"brief", ttl_ms=500)
+    stage.put(b"lasting", *stage.nodes[:2])
+    stage.run(2)
+    stage.expect_expiries(0)
     return stage
 
 

@@ -12,55 +12,29 @@ from kvnode.core.replica import dead_members
 from kvnode.core.replica.dead_members import header_of
 from kvnode.core.replica.record_sizes import sizes_of
 from kvnode.core.ring.topology import Evict
-from kvnode.core.versions.hlc import timestamp
-from kvnode.core.versions.types.counter import COUNTER, CounterState
-from kvnode.core.versions.types.header import Header
 from kvnode.core.versions.types.table import is_absence
-from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvproto.parts import Manifest
-from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.unit.core.eviction.caches import (
     KEY,
     VALUE,
     cache,
+    create_hash,
     figures,
     fill,
+    finish,
     has,
     key,
     sizes,
     stored_parts,
     upload,
+    write,
 )
 
 pytestmark = pytest.mark.slow
 POLICIES = pytest.mark.parametrize("evict", [Evict.NONE, Evict.LRU])
 ENDS = pytest.mark.parametrize("end", ["delete", "put", "expiry"])
-
-
-def write(cluster, operation, *keys):
-    cluster.now += 2_000  # A delete covers the members of its whole millisecond.
-    to = cluster.running[0]
-    cluster.send(*(cluster.write_request(operation, each) for each in keys), to=to)
-    cluster.deliver()
-
-
-def create_hash(cluster, fields, name=b"k", ttl_ms=0):
-    cluster.now += 2_000
-    now_ms = cluster.wall_ms
-    old = header_of(key(name), cluster[cluster.running[0]].stored().get(key(name))) or Header()
-    header = old.create(KeyType.HASH, timestamp(now_ms), now_ms, ttl_ms and now_ms + ttl_ms)
-    write(cluster, Join.of(COUNTER, CounterState(header=header)), key(name))
-    write(cluster, Put(VALUE), *(key(name, MEMBER_MARK + b"h%d" % each) for each in fields))
-
-
-def finish(cluster, end):
-    """Delete or replace the value of KEY, or let it expire. Return the bytes that remain."""
-    operations = {"delete": Delete(), "put": Put(b"v"), "expiry": Touch(cluster.wall_ms + 1_000)}
-    write(cluster, operations[end], KEY)
-    cluster.advance(2)
-    return 2 * (end == "put")
 
 
 def stored_members(cluster):

@@ -21,11 +21,9 @@ from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header
 from kvnode.core.versions.types.table import is_absence
-from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Put
 from kvproto.conditional import Action, Condition
-from kvproto.counter_writers import first_writer_id
 from kvproto.reserved import LEASE_KEY_MARK, LOCK_WRITE_MARK
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.core.cluster import Cluster, nothing
@@ -39,7 +37,9 @@ from tests.unit.core.eviction.caches import (
     figures,
     fill,
     has,
+    increment,
     key,
+    lower_limit,
     sizes,
     stored_parts,
     upload,
@@ -47,18 +47,6 @@ from tests.unit.core.eviction.caches import (
 
 slow = pytest.mark.slow
 HOLDER = b"host:4711:" + b"0f" * 16
-
-
-def lower_limit(cluster, max_bytes=1, *numbers):
-    old = cluster.topology
-    keyspaces = (replace(old.keyspaces[0], max_bytes=max_bytes),)
-    cluster.install(replace(old, epoch=old.epoch + 1, keyspaces=keyspaces), *numbers)
-    cluster.advance(0.1)
-
-
-def increment(cluster, name):
-    write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
-    cluster.run(cluster.write_request(Increment(b"5"), name, write_id=write_id))
 
 
 def test_the_least_recently_used_keys_are_evicted():
@@ -136,11 +124,12 @@ def test_samples_that_cover_few_keys_still_evict_old_ones(monkeypatch):
 
 
 @slow
+@pytest.mark.parametrize("was_explicit", [False, True])
 @pytest.mark.parametrize("is_explicit", [False, True])
-def test_a_write_that_the_evicting_replica_has_not_seen_survives(is_explicit):
+def test_a_write_that_the_evicting_replica_has_not_seen_survives(is_explicit, was_explicit):
     cluster = cache()
     first, second, _ = cluster.replicas(KEY)
-    cluster.put(KEY, b"old")
+    cluster.run(cluster.write_request(Put(b"old", is_explicit=was_explicit), KEY))
     cluster.drops = lambda _, receiver, message: (
         receiver == first and isinstance(message, ReplicaWrite)
     )
@@ -152,7 +141,8 @@ def test_a_write_that_the_evicting_replica_has_not_seen_survives(is_explicit):
     assert is_absence(cluster[first].record(KEY), cluster.wall_ms)
     lower_limit(cluster, 1_000)
     cluster.release()
-    assert sum(figures(cluster, "evictions")) == 1
+    cluster.advance(0.1)
+    assert sum(figures(cluster, "evictions")) == 0
     assert cluster.get(KEY, to=second).value == b"new"
 
 

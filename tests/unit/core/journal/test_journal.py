@@ -41,9 +41,9 @@ def start(feed_bytes=1 << 30, **settings):
     return Cluster(topology(**settings), Limits(feed_bytes=feed_bytes), jobs=[JobName.FEED])
 
 
-def read(cluster, after=0, *, node=1, wanted=ALL, limit=10_000, wake_ms=0):
+def read(cluster, after=0, *, node=1, wanted=ALL, limit=10_000, **fields):
     cluster.sent.clear()
-    cluster.receive(2, node, JournalRequest(7, wanted, 0, after, limit, wake_ms))
+    cluster.receive(2, node, JournalRequest(7, wanted, 0, after, limit, **fields))
     cluster.deliver()
     return next(iter(cluster.messages(JournalResponse)), None)
 
@@ -200,7 +200,7 @@ def test_a_streamed_copy_is_journaled_only_when_its_write_is_acknowledged():
     write = cluster.held[0]
     cluster.release()
     cluster.receive(*write)  # The repeated write changes nothing, not even the votes.
-    assert keys(read(cluster)) == [A, A]
+    assert [(entry.position, entry.key) for entry in read(cluster).entries] == [(2, A)]
 
 
 @pytest.mark.parametrize("copied_after_s", [1, 3])
@@ -249,8 +249,10 @@ def test_each_sibling_that_expires_is_journaled_as_a_new_state():
         cluster.run(cluster.write_request(Put(b"%d" % node, expires_ms, True), A), to=node)
     assert len(cluster[1].record(A).versions) == 3
     end = read(cluster).end
-    cluster.advance(4)
-    first, second = read(cluster, end).entries
+    cluster.advance(2)
+    (first,) = read(cluster, end).entries
+    cluster.advance(2)
+    (second,) = read(cluster, first.position).entries
     assert first.fingerprint != second.fingerprint
 
 
