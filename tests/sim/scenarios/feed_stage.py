@@ -89,6 +89,11 @@ class FeedStage(Stage):
         if (found := len(self.view.expiries)) != count:
             self.world.fail(self.key, f"{found} expiries, not {count}", name="15-exact-expiries")
 
+    def expect_unexpired_snapshot(self):
+        """Check that the consumer has never had to start again."""
+        if self.consumer.outcomes["consume expired"]:
+            self.world.fail(self.key, "the cursor has expired", name="15-outlasts-retention")
+
     def kill(self, node):
         """Cut a node's power, and wait until the others have noticed."""
         self.world.hosts[node].kill(keeps=False)

@@ -150,8 +150,7 @@ def snapshot_takes_longer_than_the_retention():
         stage.page()
         client.put(b"%d" % number, b"new")
         stage.run(1)
-    if stage.consumer.outcomes["consume expired"]:
-        stage.world.fail(stage.key, "the cursor has expired", name="15-outlasts-retention")
+    stage.expect_unexpired_snapshot()
     return stage
 
 
