@@ -38,6 +38,7 @@ from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.reaping.cleanup import RecordCleanup
 from kvnode.core.reaping.reaper import Reaper
+from kvnode.core.rebalance.expulsion import Expeller
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.recount import MemberCount, Recount
 from kvnode.core.replica.replica import Replica
@@ -134,6 +135,7 @@ class Background:
         self.journal_handoff = JournalHandoff(registry, replica, is_healthy)
         self.rollback_check = RollbackCheck(registry, replica, is_healthy)
         self.member_count = MemberCount(registry, replica.live_bytes)
+        self.expeller = Expeller(registry, replica, proposer, self.rebalancer, limits)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.integrity.on_scrubbed = self._on_scrubbed
 

@@ -96,6 +96,8 @@ class FeatureLevel(IntEnum):
     """Coordinates scans of a range of tokens (kvnode.runtime.clients.scans)."""
     ABSENT_DELETES = V0_5
     """Accepts a conditional delete of an absent key (kvnode.redis.values.rewrites)."""
+    EXPULSION = V0_5
+    """Exchanges no data with an expelled member (kvnode.core.rebalance.expulsion)."""
 
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""

@@ -45,6 +45,7 @@ from kvnode.core.journal.responder import JournalResponder
 from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
 from kvnode.core.keys import StorageKey
 from kvnode.core.latches.requester import Latches
+from kvnode.core.liveness.active_peers import ActivePeers, PeerChange
 from kvnode.core.liveness.clock_skew import ClockSkews
 from kvnode.core.messages import (
     ClientOps,
@@ -98,9 +99,8 @@ from kvnode.core.turns.prefetch import PrefetchPlanner
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 
-_PeerChange = PeerUp | PeerDown | PeerSuspect | PeerResponsive
 _ClusterEvent = (
-    _PeerChange
+    PeerChange
     | PeerClock
     | PeerRoundTrip
     | PeerBallots
@@ -187,6 +187,7 @@ class Node:
         self.skews = ClockSkews(
             number, members=len(topology.members), max_skew_ms=limits.max_skew_ms
         )
+        self._active_peers = ActivePeers(number, topology)
         self.why_clock_is_off = ""
         """How this node's clock is wrong, or "" if it is not. Any thread may read this."""
         self.plan = PrefetchPlanner(self.coordinator, self.fallback, self._services, self.jobs).plan
@@ -545,7 +546,7 @@ class Node:
         self._services.wake()
         match event:
             case PeerUp() | PeerDown() | PeerSuspect() | PeerResponsive():
-                self._on_peer(event)
+                self._on_link(event)
             case PeerClock():
                 self.skews.on_clock(event)
             case PeerRoundTrip(node, microseconds):
@@ -568,6 +569,8 @@ class Node:
                 self.pages.follow()
                 self.feed.on_members_changed()
                 self.background.on_topology(self._tick())
+                for change in self._active_peers.follow(topology):
+                    self._on_peer(change)
             case _:
                 assert_never(event)
         self._follow_clocks()
@@ -581,23 +584,29 @@ class Node:
             why = f"{CLOCK_IS_OFF} (it is {skews.describe(self.number, self.topology)})"
         self.why_clock_is_off = why
 
-    def _on_peer(self, event: _PeerChange) -> None:
+    def _on_link(self, event: PeerChange) -> None:
+        if isinstance(event, PeerUp):
+            self.skews.on_up(event.node)
+            self.proposer.on_up(event.node)
+        elif isinstance(event, PeerDown):
+            self.skews.on_down(event.node)
+            self.proposer.on_down(event.node)
+        if self._active_peers.admits(event):
+            self._on_peer(event)
+
+    def _on_peer(self, event: PeerChange) -> None:
         self.feed.on_members_changed()
         match event:
             case PeerUp(node):
-                self.skews.on_up(node)
                 self.space.on_peer_changed(node, is_up=True)
                 self.journal_responder.has_met_peer = True
                 self.coordinator.on_peer_up(node)
                 self.jobs.on_up(node, self._tick())
-                self.proposer.on_up(node)
             case PeerDown(node):
-                self.skews.on_down(node)
                 self.space.on_peer_changed(node, is_up=False)
                 self.coordinator.on_peer_down(node)
                 self.pages.on_peer_unavailable()
                 self.jobs.on_down(node, self._tick())
-                self.proposer.on_down(node)
             case PeerSuspect(node):
                 self.coordinator.on_peer_suspect(node)
                 self.pages.on_peer_unavailable()

@@ -15,6 +15,7 @@ from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.settings import Limits
 from kvnode.runtime.peers.identity import TOPOLOGY, is_identity_key
 from kvnode.storage.data_directory import DataDirectory
+from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import scan_all
 
@@ -23,12 +24,18 @@ def open_memory_store(folder: DataDirectory, limits: Limits) -> MemoryStore:
     """Open the store, and record in it that the data of any earlier run is lost."""
     store = MemoryStore(
         folder.state_path,
-        _is_kept,
+        is_kept,
         limit_bytes=limits.memory_store_bytes,
         reserve_bytes=limits.reserve_bytes,
     )
     if not folder.state_path.exists() and (lost := folder.lost_store()):
         store.damage = (lost,)
+    record_loss(store)
+    return store
+
+
+def record_loss(store: MemoryEngine) -> None:
+    """Give a store that holds only the kept keys its next id, and make it unproven."""
     kept = dict(scan_all(store, Family.META))
     if TOPOLOGY in kept:
         acceptor, batch = Acceptor(), WriteBatch()
@@ -36,8 +43,8 @@ def open_memory_store(folder: DataDirectory, limits: Limits) -> MemoryStore:
         acceptor.renew(batch)
         mark_all_unproven(batch)
         store.write(batch)  # made durable by the later sync that records this start
-    return store
 
 
-def _is_kept(key: bytes) -> bool:
+def is_kept(key: bytes) -> bool:
+    """Return whether a key of Family.META survives a restart."""
     return key in (VOTER, BALLOT, RECOVERY) or is_identity_key(key)

@@ -518,7 +518,8 @@ class Server:
         self.readiness.begin("the node is refilling its memory, which needs the other replicas")
         proofs = self.node.replica.proofs
         while not stop.is_set():
-            if self.identity.why_isolated or proofs.is_refilled:
+            is_expelled = self.node.number in self.node.topology.expelled
+            if proofs.is_refilled or (self.identity.why_isolated and not is_expelled):
                 return
             await asyncio.sleep(_DRAIN_POLL_S)
 

@@ -144,6 +144,7 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
                 weight=member.weight,
                 state=MemberState(member.state),
                 voter=member.voter,
+                is_expelled=member.expelled,
             )
             for member in message.members
         ),
@@ -194,6 +195,7 @@ def _encode_member(member: Member) -> kv_pb2.Member:
         weight=member.weight,
         state=member.state.value,
         voter=member.voter,
+        expelled=member.is_expelled,
     )
 
 

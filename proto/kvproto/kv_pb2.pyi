@@ -2610,6 +2610,7 @@ class Member(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     VOTER_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
+    EXPELLED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     number: _builtins.int
     """Stable and never reused. Votes identify replicas by this number."""
@@ -2622,6 +2623,8 @@ class Member(_message.Message):
     """The id of the data directory that votes on topology changes for this member. 0 means its first one."""
     region: _builtins.str
     """Empty for the region "default"."""
+    expelled: _builtins.bool
+    """The member runs in memory and was away for too long, so it must return empty."""
     def __init__(
         self,
         *,
@@ -2633,10 +2636,11 @@ class Member(_message.Message):
         state: _builtins.str = ...,
         voter: _builtins.int = ...,
         region: _builtins.str = ...,
+        expelled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "id", b"id", "number", b"number", "rack", b"rack", "region", b"region", "state", b"state", "voter", b"voter", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "expelled", b"expelled", "id", b"id", "number", b"number", "rack", b"rack", "region", b"region", "state", b"state", "voter", b"voter", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -568,6 +568,7 @@ class Standing(_message.Message):
     KEEPS_FIELD_NUMBER: _builtins.int
     VOTER_FIELD_NUMBER: _builtins.int
     JOURNAL_END_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """The sender's current epoch."""
     bytes: _builtins.int
@@ -585,6 +586,10 @@ class Standing(_message.Message):
     def journal_end(self) -> _kv_pb2.JournalEnd:
         """Set if the sender is leaving a cluster with a change feed."""
 
+    @_builtins.property
+    def absent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The members in memory that the sender has not reached for a long time."""
+
     def __init__(
         self,
         *,
@@ -595,10 +600,11 @@ class Standing(_message.Message):
         keeps: _builtins.bool = ...,
         voter: _builtins.int = ...,
         journal_end: _kv_pb2.JournalEnd | None = ...,
+        absent: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_end", b"journal_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "epoch", b"epoch", "free_bytes", b"free_bytes", "journal_end", b"journal_end", "keeps", b"keeps", "proven", b"proven", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "bytes", b"bytes", "epoch", b"epoch", "free_bytes", b"free_bytes", "journal_end", b"journal_end", "keeps", b"keeps", "proven", b"proven", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -625,6 +631,7 @@ class Hello(_message.Message):
     COUNTS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     AGREED_MS_FIELD_NUMBER: _builtins.int
+    IN_MEMORY_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     incarnation: _builtins.int
     start_number: _builtins.int
@@ -651,6 +658,8 @@ class Hello(_message.Message):
     counts: _builtins.bool
     feature_level: _builtins.int
     """See kvnode.core.features. 0 from releases up to 0.2.0."""
+    in_memory: _builtins.bool
+    """The sender loses its data when it restarts. Not sent before 0.5.0."""
     @_builtins.property
     def agreed_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """As in Heartbeat."""
@@ -675,10 +684,11 @@ class Hello(_message.Message):
         counts: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
         agreed_ms: _abc.Iterable[_builtins.int] | None = ...,
+        in_memory: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "feature_level", b"feature_level", "final", b"final", "incarnation", b"incarnation", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -205,7 +205,7 @@ def notes(nodes: Sequence[Node]) -> list[str]:
 
 
 def placement_notes(known: kv_pb2.Topology | None, nodes: Sequence[Node]) -> list[str]:
-    """Return lines for the partitions that lack a quorum, or whose replicas share racks.
+    """Return lines for expelled members, and for partitions that lack a quorum or share racks.
 
     In a large cluster, the number of nodes that are down does not reveal whether a quorum is lost.
     """
@@ -214,6 +214,12 @@ def placement_notes(known: kv_pb2.Topology | None, nodes: Sequence[Node]) -> lis
     except (ValueError, AssertionError):  # No node has responded, or none has bootstrapped.
         return []
     lines = [f"{crowded}. {RACK_ADVICE}"] if (crowded := stuck_in_racks(topology)) else []
+    lines += [
+        f"expelled ({member.id}): it runs in memory and was away for too long, so the others no "
+        "longer wait for it; when it returns, it discards its data and refills by itself"
+        for member in topology.members
+        if member.is_expelled
+    ]
     running = {node.id for node in nodes if node.state not in ("down", "starting", "suspect")}
     live = {member.number for member in topology.members if member.id in running}
     overlap = ReplicaOverlap.of(topology)

@@ -125,7 +125,7 @@ class BallotCloser:
         none.
         """
         topology = self._topology()
-        holders = topology.holders(partition, topology.replicas)
+        holders = topology.active(topology.holders(partition, topology.replicas))
         if not topology.has_conditional_writes or self._number not in holders:
             return
         promises = {**self._promises_of(partition), self._number: self.marks.of(partition).promise}

@@ -6,7 +6,8 @@ per owner, uses a lower rate, and pauses after each batch (kvnode.core.pacing).
 
 A hint for a node that no longer owns the key goes to all current owners. A hint for a dropped
 keyspace goes to any one owner, which stores nothing but records the write's id (dot). That owner's
-node clock (its summary of seen writes) would otherwise keep a gap at that id forever.
+node clock (its summary of seen writes) would otherwise keep a gap at that id forever. A hint for
+an expelled member goes to the key's other owners, from which that member will refill.
 
 Invariants:
 - A hint is deleted only after every recipient has acknowledged it durably.
@@ -70,6 +71,9 @@ class Placement(Protocol):
 
     def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
         """Return the nodes that replicate a key, including pending replicas."""
+
+    def active(self, nodes: Sequence[NodeNumber]) -> Sequence[NodeNumber]:
+        """Return these nodes without the expelled ones."""
 
     def is_dropped(self, key: StorageKey) -> bool:
         """Return whether a key's keyspace has been dropped."""
@@ -247,7 +251,7 @@ class Handoff(Service):
         ((owner, walk),) = found
         walk.scan = 0
         if not pairs:
-            is_soon = owner in self._up or (walk.reroutes and not walk.needs_another_pass)
+            is_soon = self._is_deliverable(owner) or (walk.reroutes and not walk.needs_another_pass)
             walk.rests_until = Instant(now + (_REST_US if is_soon else _LONG_REST_US))
             walk.cursor = b""
             walk.reroutes, walk.needs_another_pass = walk.needs_another_pass, False
@@ -368,13 +372,16 @@ class Handoff(Service):
         out.scans.append(Scan(walk.scan, Family.HINTS, walk.cursor or first, end, count))
 
     def _may_walk(self, owner: NodeNumber, wall_ms: int) -> bool:
-        """Return whether scanning an owner's hints is useful: the owner is reachable, or some of
-        its hints have expired.
+        """Return whether scanning an owner's hints is useful: the owner is reachable or expelled,
+        or some of its hints have expired.
         """
         # The oldest hint's creation time is rounded down to a second, so assume the end of that
         # second.
         oldest_ms = self._hints.ledgers[owner].oldest_ms + 999
-        return owner in self._up or self._is_aged(oldest_ms, wall_ms)
+        return self._is_deliverable(owner) or self._is_aged(oldest_ms, wall_ms)
+
+    def _is_deliverable(self, owner: NodeNumber) -> bool:
+        return owner in self._up or not self._placement.active([owner])
 
     def _is_aged(self, created_ms: int, wall_ms: int) -> bool:
         return wall_ms - created_ms > self._limits.hint_age_ms
@@ -411,6 +418,7 @@ class Handoff(Service):
         owners = self._placement.owners_of(key)
         if self._placement.is_dropped(key):
             return [next((node for node in owners if node in self._up), owner)]
+        owners = self._placement.active(owners) or owners
         return [owner] if owner in owners else list(owners)
 
     def _check_expired(

@@ -82,6 +82,10 @@ class Fallback:
         width = len(topology.owner_numbers[partition])
         return topology.holders(partition, keyspace.copies if keyspace else width)
 
+    def active(self, nodes: Sequence[NodeNumber]) -> Sequence[NodeNumber]:
+        """Return these nodes without the expelled ones."""
+        return self._replica.topology.active(nodes)
+
     def is_dropped(self, key: StorageKey) -> bool:
         """Return whether a key's keyspace has been dropped."""
         return self._replica.is_dropped(key)

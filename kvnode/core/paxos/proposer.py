@@ -46,7 +46,7 @@ from kvnode.core.ring.changes import (
     UnknownName,
     changed,
 )
-from kvnode.core.ring.membership import Regroup, can_decide, check_recovery
+from kvnode.core.ring.membership import Expel, Regroup, can_decide, check_recovery
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.timer_wheel import earliest
 
@@ -510,8 +510,8 @@ class Proposer:
         return member.number == self._number or member.number in self._near
 
     def _obstacle_to(self, proposal: Proposal) -> str:
-        if any(isinstance(change, EnableConditionalWrites) for change in proposal.changes):
-            return ""  # kvnode.core.paxos.enabling has checked the release of every member.
+        if any(isinstance(change, EnableConditionalWrites | Expel) for change in proposal.changes):
+            return ""  # The author of such a proposal has checked the release of every member.
         return self._obstacle({*proposal.lost, *in_lost_regions(proposal.changes, self._topology)})
 
     def _obstacle(self, lost: Collection[str] = ()) -> str:
@@ -540,10 +540,12 @@ class Proposer:
 
     def _plan_naming(self) -> None:
         """Schedule a proposal to register this member's store id (data directory identity), if the
-        topology lists a different id for it.
+        topology lists a different id for it or has expelled it.
         """
         member = self._topology.by_number(self._number)
-        is_named = member is None or member.voter == self.voter.store_id
+        is_named = member is None or (
+            member.voter == self.voter.store_id and not member.is_expelled
+        )
         self._naming_at = None if is_named else Instant(self._now + _AGAIN_US)
 
     def _name_voter(self) -> None:

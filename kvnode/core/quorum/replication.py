@@ -4,7 +4,7 @@ This module sends the batch to the other replicas, passes their responses to the
 machine (kvnode.core.quorum.write_op), and answers the clients. With sloppy quorums, each replica
 that is down or suspected gets a fallback node: the next healthy node on the ring that is not yet
 part of the write, and is in that replica's region. A replica that counts in no quorum gets none,
-because anti-entropy repairs it.
+because anti-entropy repairs it. An expelled replica gets one only if w cannot be met otherwise.
 
 `start`, `on_reply` and `on_wake` take whole batches. All other methods take a batch of one.
 """
@@ -26,7 +26,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.quorum.write_quorums import by_need, is_counted
+from kvnode.core.quorum.write_quorums import by_need, is_counted, lacking
 from kvnode.core.replica.replica import AppliedWrite, Replica
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context, sign_vector
@@ -210,6 +210,11 @@ class Replication:
         """
         if not (
             op.request.keyspace.sloppy and is_counted(op.joint, slot) and op.needs_fallback(slot)
+        ):
+            return False
+        topology = self._replica.topology
+        if slot in topology.expelled and not lacking(
+            op.joint, topology.active(op.holders), op.request.w
         ):
             return False
         for node in self._ops.fallbacks(op.request.key, self._ops.neighbors(slot, op.holders)):

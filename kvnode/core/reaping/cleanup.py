@@ -15,9 +15,10 @@ first replica of a partition runs a round over the entries that are due:
 A typed key whose members need a sweep is handed to the runtime after step 2
 (kvnode.core.reaping.typed_work). Steps 3 and 4 follow once its header says that it is swept.
 
-A round runs only while every member is up and supports cleanup, and no data is moving. It can be
-abandoned at any point: a queue entry stays until its record changes, and anti-entropy delivers a
-cleaned state that a replica has missed. See docs/internals/anti-entropy.md.
+A round runs only while every member is up and supports cleanup, and no data is moving. Expelled
+members are left out of every step. A round can be abandoned at any point: a queue entry stays until
+its record changes, and anti-entropy delivers a cleaned state that a replica has missed.
+See docs/internals/anti-entropy.md.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ def has_all_replicas(replied: Sequence[NodeNumber], replicas: Sequence[NodeNumbe
 
 def members_without_cleanup(replica: Replica) -> list[str]:
     """Return the ids of the members that are not known to support the cleanup of CRDT records."""
-    members = replica.topology.members
+    members = replica.topology.active_members
     return replica.peer_levels.lacking(FeatureLevel.CLEANUP, members, unknown=FeatureLevel.V0_1)
 
 
@@ -161,7 +162,7 @@ class RecordCleanup(Service):
         topology, own = self._replica.topology, self._replica.number
         older = members_without_cleanup(self._replica)
         found = []
-        for member in topology.members:
+        for member in topology.active_members:
             if not self._is_healthy(member.number):
                 found.append((member.number, "it is down"))
             elif member.id in older:
@@ -182,7 +183,9 @@ class RecordCleanup(Service):
         return not self._round.unconfirmed and not self._has_hints()
 
     def _is_first_replica(self, partition: Partition) -> bool:
-        return self._replica.topology.current_replicas(partition, 1)[0] == self._replica.number
+        topology = self._replica.topology
+        active = topology.active(topology.current_replicas(partition, topology.replicas))
+        return active[:1] == (self._replica.number,)
 
     # ---- events ----------------------------------------------------------------------------
 
@@ -250,7 +253,9 @@ class RecordCleanup(Service):
         )
         if not due or not tick.is_time_sure or not self._is_cluster_ready():
             return
-        others = [each.number for each in replica.topology.members if each.number != replica.number]
+        others = [
+            each.number for each in replica.topology.active_members if each.number != replica.number
+        ]
         todo: deque[tuple[Partition, bytes | None]] = deque((each, None) for _, each in due)
         self._round = _Round(cutoff_ms, self._new_id(), others, todo, tick.now)
         self._with_hints = []
@@ -330,7 +335,8 @@ class RecordCleanup(Service):
         if needs_sweep(replica.decoded(key, data), current.cutoff_ms):
             self.typed.sweep(key, current.cutoff_ms)
             return
-        replicas = replica.topology.holders(replica.trees.partition_of(key), keyspace.copies)
+        holders = replica.topology.holders(replica.trees.partition_of(key), keyspace.copies)
+        replicas = replica.topology.active(holders)
         read = _Read(key, replicas, [replica.number])
         if has_all_replicas(read.replied, replicas):
             self._clean(read, current.cutoff_ms, tick)

@@ -5,6 +5,7 @@ tombstones and expired values may be removed once the node clocks of all its own
 record's whole causal context. No owner would then accept a version that the record supersedes. A
 clock counts only if its owner has caught up (is proven), and only if it was reported since the last
 change of owners. While a partition moves, both its old and its new replicas count as owners.
+An expelled member does not (kvnode.core.rebalance.expulsion).
 
 A node clock does not cover the proposal of a conditional write that reached only a few nodes and
 failed. A record that holds a proposal therefore also waits until every owner has closed the ballots
@@ -90,7 +91,7 @@ class ReapProof:
         if keyspace is None:
             return []
         found = []
-        for node in topology.holders(partition, keyspace.copies):
+        for node in topology.active(topology.holders(partition, keyspace.copies)):
             obstacle = self._obstacle(node, partition, record)
             if obstacle is not None:
                 found.append(obstacle)
@@ -146,7 +147,7 @@ class ReapProof:
         """
         topology = self._replica.topology
         least_n = min(keyspace.copies for keyspace in topology.keyspaces)
-        owners = topology.holders(partition, least_n)
+        owners = topology.active(topology.holders(partition, least_n))
         return all(self._is_proven(node, partition) for node in owners)
 
     def unreported_owner(self, partition: Partition) -> NodeNumber:
@@ -155,7 +156,7 @@ class ReapProof:
         If there is no such owner, return this node.
         """
         topology = self._replica.topology
-        owners = topology.holders(partition, topology.replicas)
+        owners = topology.active(topology.holders(partition, topology.replicas))
         unreported = (node for node in owners if not self._is_proven(node, partition))
         return next(unreported, self._replica.number)
 

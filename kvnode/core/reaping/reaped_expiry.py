@@ -153,4 +153,4 @@ class ReapedExpiry:
 
     def _others(self) -> Iterable[NodeNumber]:
         own = self._replica.number
-        return (each.number for each in self._replica.topology.members if each.number != own)
+        return (each.number for each in self._replica.topology.active_members if each.number != own)

@@ -253,6 +253,9 @@ class Reaper(Service):
         """Handle a member's node clocks and its report of whether it holds hints for this node."""
         if not isinstance(response, RootsResponse) or response.id != self._request:
             return
+        topology = self._replica.topology
+        if topology.expelled and response.epoch < topology.epoch:
+            return  # The sender may still accept data from an expelled member.
         if response.keeps_nothing:
             self.expiry.on_nothing_kept(sender)
         for answer in response.answers:
@@ -337,7 +340,7 @@ class Reaper(Service):
         holdings, topology = self._holdings, self._replica.topology
         owned = {*topology.partitions_of(self._replica.number)}
         due = [each for each in due if each in owned]
-        for member in topology.members:
+        for member in topology.active_members:
             if member.number == self._replica.number:
                 continue
             # A digest of 0 requests the member's node clock without starting an anti-entropy

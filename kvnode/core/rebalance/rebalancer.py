@@ -59,6 +59,7 @@ class Rebalancer(Service):
     """
 
     __slots__ = (
+        "_absent",
         "_current_topology",
         "_driver",
         "_is_proven",
@@ -120,6 +121,7 @@ class Rebalancer(Service):
         self._keeps = keeps
         self._journal_end = journal_end
         self._leave_at: int | None = None
+        self._absent: frozenset[NodeNumber] = frozenset()
         self._driver = RebalanceDriver(number)
         self._statuses: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
@@ -165,6 +167,11 @@ class Rebalancer(Service):
         self._statuses[sender] = status
         self._proposer.on_store_id(sender, status.voter)
 
+    def report_absent(self, absent: frozenset[NodeNumber]) -> None:
+        """Set `MemberStatus.absent`, and report a change at once."""
+        if absent != self._absent:
+            self._absent, self._poll_at = absent, Instant(0)
+
     def on_time(self, tick: Tick) -> None:
         """Send a status report if one is due, and propose the next rebalancing step if this member
         is the one to propose it.
@@ -205,6 +212,7 @@ class Rebalancer(Service):
             *self.disk_usage(),
             keeps=self._keeps(),
             voter=self._proposer.voting_id,
+            absent=self._absent,
         )
         status = self._with_journal(status, now)
         self._statuses[self._number] = status

@@ -9,8 +9,8 @@ The partition becomes proven again through anti-entropy comparisons that began a
 unproven. For each keyspace, the node must have completed a comparison with either:
 
 - n - w + 1 proven owners, which together hold every acknowledged write, or
-- all other owners, including the old ones during a handover. This lets owners that are all unproven
-  recover among themselves.
+- all other owners that are not expelled, including the old ones during a handover. This lets owners
+  that are all unproven recover among themselves.
 
 While a keyspace's n changes, the owners under both values of n take part. As with reads, a write
 with a smaller w than its keyspace's is not guaranteed to be found. Conditional writes need a
@@ -220,7 +220,7 @@ class UnprovenPartitions:
         if partition not in self._unproven:
             return ()
         compared = self._compared.get(partition, {})
-        others = self._topology.holders(partition, self._topology.replicas)
+        others = self._topology.active(self._topology.holders(partition, self._topology.replicas))
         return tuple(node for node in others if node not in compared and node != self._number)
 
     def load(self, data: bytes | None) -> None:

@@ -41,6 +41,8 @@ class MemberStatus(NamedTuple):
     """
     journal_end: JournalEnd | None = None
     """The end of the member's journal, if the member is leaving a cluster with a change feed."""
+    absent: frozenset[int] = frozenset()
+    """The peers in memory that the member has not reached for so long that they may be expelled."""
 
     @property
     def id(self) -> int:

@@ -79,11 +79,19 @@ class SetNode(NamedTuple):
 
 class NameVoter(NamedTuple):
     """Registers a member's new store id (data directory identity), so that it can vote again after
-    it has lost its Paxos promises.
+    it has lost its Paxos promises. This also readmits an expelled member, whose store is empty.
     """
 
     number: int
     voter: int
+
+
+class Expel(NamedTuple):
+    """Declares the data of an absent member in memory void (kvnode.core.rebalance.expulsion)."""
+
+    number: int
+    voter: int
+    """The store id of the absent process. If the member has another by now, nothing changes."""
 
 
 class TransferAction(Enum):
@@ -118,7 +126,15 @@ class Recover(NamedTuple):
 
 
 MemberChange = (
-    AddNode | RemoveNode | ReplaceNode | SetNode | NameVoter | SteerTransfers | Regroup | Recover
+    AddNode
+    | RemoveNode
+    | ReplaceNode
+    | SetNode
+    | NameVoter
+    | Expel
+    | SteerTransfers
+    | Regroup
+    | Recover
 )
 
 
@@ -213,7 +229,10 @@ class MembershipEditor:
                 self._set(change)
             case NameVoter(number, voter):
                 if number in self._members:
-                    self._alter(number, voter=voter)
+                    self._alter(number, voter=voter, is_expelled=False)
+            case Expel(number, voter):
+                if number in self._members and self._members[number].voter == voter:
+                    self._alter(number, is_expelled=True)
             case SteerTransfers(order):
                 self.is_paused = order is TransferAction.PAUSE
                 self.is_cancelled |= order is TransferAction.CANCEL

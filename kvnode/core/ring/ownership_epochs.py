@@ -49,11 +49,12 @@ def changed_partitions(before: Topology, now: Topology) -> list[Partition]:
     topologies.
 
     If a keyspace's n, r or w has changed, or a region's state, all partitions are returned, because
-    their quorums differ. This costs O(partitions).
+    their quorums differ. The same goes for an expulsion or a readmission, because any member can
+    hold hints for any partition. This costs O(partitions).
     """
     since = {keyspace.stored: keyspace.since for keyspace in before.keyspaces}
     is_altered = any(since.get(each.stored, each.since) != each.since for each in now.keyspaces)
-    if is_altered or before.regions != now.regions:
+    if is_altered or before.regions != now.regions or before.expelled != now.expelled:
         return [Partition(partition) for partition in range(now.partitions)]
     pairs = zip(before.owner_numbers, now.owner_numbers, strict=True)
     found = [partition for partition, (was, row) in enumerate(pairs) if was != row]

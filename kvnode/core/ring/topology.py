@@ -10,11 +10,12 @@ See Dynamo (SOSP 2007), sections 4.3 and 6.2 (strategy 3).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Final
 
+from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.ring.assignment.components import by_region
 from kvnode.core.ring.assignment.ownership import Owners
 from kvnode.core.ring.assignment.placement import any_smaller, place_nested
@@ -115,6 +116,8 @@ class Topology:
     """The region of each member, by node number."""
     is_multi_region: bool = field(init=False, repr=False, compare=False)
     """Whether there are several regions, including those that are joining or leaving."""
+    expelled: frozenset[int] = field(init=False, repr=False, compare=False)
+    """The numbers of the expelled members."""
     _by_id: dict[str, Member] = field(init=False, repr=False, compare=False)
     _by_number: dict[int, Member] = field(init=False, repr=False, compare=False)
     _by_user: dict[str, User] = field(init=False, repr=False, compare=False)
@@ -134,6 +137,7 @@ class Topology:
         keep("has_notifications", any(each.notify_keyspace_events for each in self.keyspaces))
         keep("region_of", {member.number: member.region for member in self.members})
         keep("is_multi_region", len(self.regions) > 1)
+        keep("expelled", frozenset(each.number for each in self.members if each.is_expelled))
         keep("_by_id", {member.id: member for member in self.members})
         keep("_by_number", {member.number: member for member in self.members})
         keep("_by_user", users_by_name(self.users))
@@ -265,6 +269,29 @@ class Topology:
             return nodes
         other = _present(self._moving[partition].owners[:n])
         return nodes + tuple(each for each in other if each not in nodes)
+
+    def active(self, nodes: Iterable[int]) -> tuple[int, ...]:
+        """Return these nodes without the expelled ones.
+
+        Every rule that waits for all replicas or all members waits only for the active ones.
+        """
+        return tuple([node for node in nodes if node not in self.expelled])
+
+    def active_replicas(self, name: str, key: bytes) -> int:
+        """Return the r with which a read reaches all active replicas of a client's key.
+
+        The result is 0 if the keyspace does not exist.
+        """
+        if (keyspace := self.keyspace(name)) is None:
+            return 0
+        partition = partition_of_key(encode_key(name, key), self.partition_bits)
+        expelled = self.expelled.intersection(self.current_replicas(partition, keyspace.n))
+        return max(1, min(keyspace.n, len(self.members)) - len(expelled))
+
+    @property
+    def active_members(self) -> MemberList:
+        """The members that are not expelled."""
+        return tuple(member for member in self.members if not member.is_expelled)
 
     def transfer(self, partition: int) -> Transfer | None:
         """Return a partition's transfer, or None if it is not moving."""

@@ -124,6 +124,10 @@ class Member:
     It changes when the member may have lost its Paxos state, for example with its disk; see
     kvnode.core.paxos. 0 stands for the data directory that it had when the cluster was created.
     """
+    is_expelled: bool = False
+    """Whether this member's data is void, because it runs in memory and was away for too long
+    (kvnode.core.rebalance.expulsion). It keeps its partitions and its vote.
+    """
 
     @property
     def votes(self) -> bool:

@@ -57,7 +57,7 @@ def sweep(session: Session, key: bytes, cutoff_ms: int) -> Steps[int]:
         return removed  # The next sweep confirms that no replica has any of them left.
     swept = min(header.changed(cutoff_ms), timestamp(cutoff_ms))
     is_index_clean = header.key_type != KeyType.SORTED_SET or (
-        yield from IndexCheck(session, key, watermark, _replicas(session)).repair(cutoff_ms)
+        yield from IndexCheck(session, key, watermark, _replicas(session, key)).repair(cutoff_ms)
     )
     header = yield from _corrected(session, key, header, cutoff_ms)
     if not is_index_clean and header.type_at(cutoff_ms) is None:
@@ -82,7 +82,7 @@ def check(session: Session, key: bytes, cutoff_ms: int) -> Steps[None]:
         yield from _remove(session, key, header.cleared)
     corrected = yield from _corrected(session, key, header, cutoff_ms)
     if corrected == header and header.type_at(cutoff_ms) is KeyType.SORTED_SET:
-        index = IndexCheck(session, key, header.watermark(cutoff_ms), _replicas(session))
+        index = IndexCheck(session, key, header.watermark(cutoff_ms), _replicas(session, key))
         if (yield from index.finds_fault()):
             corrected = with_sweep_requested(session, header)
     if corrected != header:
@@ -97,14 +97,16 @@ def _has_no_sweep(header: Header) -> bool:
     return header.cleared > 0 and not header.created
 
 
-def _replicas(session: Session) -> int:
-    if (keyspace := session.host.node.topology.keyspace(session.keyspace)) is None:
+def _replicas(session: Session, key: bytes) -> int:
+    if not (replicas := session.host.node.topology.active_replicas(session.keyspace, key)):
         raise CommandError(f"keyspace {session.keyspace!r} does not exist")
-    return keyspace.n
+    return replicas
 
 
 def _read_header(session: Session, key: bytes) -> Steps[Header]:
-    read = header_read(session, key)._replace(r=_replicas(session), consistency=Consistency.GLOBAL)
+    read = header_read(session, key)._replace(
+        r=_replicas(session, key), consistency=Consistency.GLOBAL
+    )
     result = yield from execute(read)
     if result.confidence in _NO_QUORUM:
         raise CommandError("not all replicas of the key have responded", "NOREPLICAS")
@@ -115,7 +117,10 @@ def _remove(session: Session, key: bytes, watermark: int) -> Steps[int]:
     """Delete the members that any replica has at or under the watermark. Return their number."""
     host, removed = session.host, 0
     request = member_scan(session, key)._replace(
-        r=_replicas(session), consistency=Consistency.GLOBAL, limit=REQUESTS_PER_STEP, is_bare=False
+        r=_replicas(session, key),
+        consistency=Consistency.GLOBAL,
+        limit=REQUESTS_PER_STEP,
+        is_bare=False,
     )
     while True:
         began_ms = host.wall_ms()
@@ -166,7 +171,7 @@ def _corrected(session: Session, key: bytes, header: Header, cutoff_ms: int) -> 
 def _find_member(session: Session, key: bytes, watermark: int) -> Steps[tuple[KeyType, int] | None]:
     """Return the type and the timestamp of some member that counts on any replica."""
     request = member_scan(session, key)._replace(
-        r=_replicas(session), consistency=Consistency.GLOBAL, limit=REQUESTS_PER_STEP
+        r=_replicas(session, key), consistency=Consistency.GLOBAL, limit=REQUESTS_PER_STEP
     )
     while True:
         page: ScanResult = yield from execute(request)

@@ -111,7 +111,7 @@ class OrphanCollector:
         self,
         store: PartStore,
         *,
-        owners: Callable[[str], int],
+        owners: Callable[[str, bytes], int],
         is_mine: Callable[[StorageKey], bool],
         now_ms: Callable[[], int],
         is_paused: Callable[[], bool],
@@ -121,7 +121,7 @@ class OrphanCollector:
 
         Args:
             store: The node's own client.
-            owners: Returns the number of replicas of a key in a keyspace.
+            owners: Returns the number of active replicas, given a keyspace and a key.
             is_mine: Returns whether this node is responsible for a storage key.
             now_ms: The wall clock.
             is_paused: Returns whether the cleanup job, which includes this work, is paused.
@@ -167,7 +167,7 @@ class OrphanCollector:
         """Create a node's orphan collector."""
         return cls(
             LocalClient(executor),
-            owners=lambda name: _replica_count(node, name),
+            owners=lambda name, key: node.topology.active_replicas(name, key),  # noqa: PLW0108
             is_mine=lambda key: _is_responsible(node, key),
             now_ms=wall_ms,
             is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
@@ -212,7 +212,7 @@ class OrphanCollector:
         """Return whether any replica of the large value's key has a manifest that refers to these
         parts.
         """
-        replicas = self._owners(seen.keyspace)
+        replicas = self._owners(seen.keyspace, card.key)
         values = await self._store.get(seen.keyspace, card.key, r=replicas)
         return any(one.card(card.key) == seen.key for one in _manifests(values))
 
@@ -273,12 +273,6 @@ def _owners(node: Node, key: StorageKey) -> Sequence[NodeNumber]:
     keyspace = topology.stored(keyspace_of(key))
     partition = partition_of_key(key, topology.partition_bits)
     return topology.owner_numbers[partition][: keyspace.n if keyspace else 0]
-
-
-def _replica_count(node: Node, name: str) -> int:
-    """Return the number of replicas per key in a keyspace, or 0 if it has been dropped."""
-    keyspace = node.topology.keyspace(name)
-    return 0 if keyspace is None else min(keyspace.n, len(node.topology.members))
 
 
 def _is_space_scarce(node: Node, name: str) -> bool:

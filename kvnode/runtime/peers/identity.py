@@ -24,6 +24,8 @@ Invariants:
 - A topology that is older than the current one, or of another cluster, is never installed.
 - A process keeps its member number and partition count. If a topology changes either, as when the
   node was removed and added again, the process restarts with that topology.
+- A process in memory that learns of its expulsion restarts with that topology, and loses its data
+  (kvnode.core.rebalance.expulsion). An expelled node accepts no data and serves no client.
 - The topology alone determines what a node must discard when it gains a partition, also after a
   crash (kvnode.core.replica).
 """
@@ -55,6 +57,7 @@ from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.journal_messages import JournalCopy, JournalRequest
 from kvnode.core.messages import Event, TopologyChanged
 from kvnode.core.node import Node
+from kvnode.core.rebalance.expulsion import must_restart
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
@@ -90,6 +93,8 @@ _OWN_START = b"start"
 _PEER_START = b"peer-start/"
 TOPOLOGY = b"topology"
 """The key of the current topology in Family.META."""
+_IN_MEMORY = b"peers-in-memory"
+"""The key in Family.META of the peers' newest incarnations that run in memory."""
 RETRY_S = 0.05
 _BEHIND_S = 1.0
 """The most seconds to wait for a newer topology that another node or a client already has."""
@@ -204,6 +209,8 @@ class NodeIdentity:
         self._peers: dict[str, Incarnation] = {}
         self._levels: dict[int, FeatureLevel] = {}
         """The feature level of each incarnation in `_peers`, if it is known."""
+        self._in_memory: frozenset[int] = frozenset()
+        """The incarnations in `_peers` that run in memory."""
         self._unwritten: deque[WriteBatch] = deque()
         """Metadata writes that wait for a stalled or full store to accept writes again.
 
@@ -221,7 +228,9 @@ class NodeIdentity:
         This must happen before the node coordinates any write.
         """
         batch = WriteBatch()
-        found, levels = self._engine.multi_get(Family.META, [_OWN_START, LEVELS])
+        found, levels, in_memory = self._engine.multi_get(
+            Family.META, [_OWN_START, LEVELS, _IN_MEMORY]
+        )
         if isinstance(found, ReadFailure):
             raise StorageDamaged(
                 f"this node's restart counter cannot be read from its store: {found.reason}"
@@ -232,6 +241,8 @@ class NodeIdentity:
         self._confirm_journal()
         if isinstance(levels, bytes):  # Unreadable levels are announced again in the handshakes.
             self._load_levels(levels)
+        if isinstance(in_memory, bytes):
+            self._set_in_memory(frozenset(each for (each,) in _NUMBER.iter_unpack(in_memory)))
         self.start_number = previous + 1
         self._incarnations = (self.incarnation, *incarnations)[:_INCARNATIONS_MAX]
         batch.put(Family.META, _OWN_START, self._packed_start())
@@ -243,6 +254,14 @@ class NodeIdentity:
         for member in self.topology.members:
             if level := self._levels.get(self.known_incarnation(member.id).incarnation):
                 self._node.peer_levels.remember(member.number, level)
+
+    def _set_in_memory(self, incarnations: frozenset[int]) -> None:
+        self._in_memory = incarnations
+        self._node.background.expeller.in_memory = frozenset(
+            member.number
+            for member in self.topology.members
+            if self.known_incarnation(member.id).incarnation in incarnations
+        )
 
     def on_linked(self, frame: peer_pb2.PeerFrame) -> None:
         """Record a peer's feature level after a successful handshake in either direction."""
@@ -266,6 +285,7 @@ class NodeIdentity:
             claimed_ms=self.claimed_ms,
             restored=self._is_restored,
             owners=digest_of_owners(self.topology),
+            in_memory=self._node.limits.memory_store_bytes > 0,
         )
 
     def needs_topology(self, frame: peer_pb2.PeerFrame) -> bool:
@@ -285,6 +305,8 @@ class NodeIdentity:
         because it would treat two Paxos proposals as siblings. A version without flushes would keep
         the flushed data forever, and one before 0.4.0 would drop the newer keyspace settings.
         """
+        if level_of(hello) < FeatureLevel.V0_5 and (why := self._needs_v0_5(hello.node)):
+            return why
         if level_of(hello) < FeatureLevel.V0_4 and (why := self._needs_v0_4(hello.node)):
             return why
         if level_of(hello) < FeatureLevel.V0_3 and (why := self._needs_v0_3(hello.node)):
@@ -299,13 +321,21 @@ class NodeIdentity:
     def outdated_since_handshake(self, number: int) -> str | None:
         """Return why a connected peer's version has become too old for this cluster, or None."""
         levels = self._node.peer_levels
-        if levels.supports(number, FeatureLevel.V0_4):
+        if levels.supports(number, FeatureLevel.V0_5):
             return None
         member = self.topology.by_number(number)
         peer = f"#{number}" if member is None else member.id
-        if why := self._needs_v0_4(peer):
+        if why := self._needs_v0_5(peer):
+            return why
+        if not levels.supports(number, FeatureLevel.V0_4) and (why := self._needs_v0_4(peer)):
             return why
         return None if levels.supports(number, FeatureLevel.V0_3) else self._needs_v0_3(peer)
+
+    def _needs_v0_5(self, peer: str) -> str | None:
+        """Return why a peer of an earlier version than 0.5.0 is turned away, or None."""
+        if self.topology.expelled:
+            return self._too_old(peer, "which has expelled a node in memory", "0.5.0")
+        return None
 
     def _needs_v0_4(self, peer: str) -> str | None:
         """Return why a peer of an earlier version than 0.4.0 is turned away, or None."""
@@ -376,6 +406,7 @@ class NodeIdentity:
             self._peers[hello.node] = claim
             batch.put(Family.META, _PEER_START + hello.node.encode(), claim.pack())
         self._remember_level(hello, batch)
+        self._remember_store(hello, batch)
         if batch:
             self._write(batch)
         if hello.known_incarnation not in (0, *self._incarnations):
@@ -440,6 +471,14 @@ class NodeIdentity:
         if (levels := {each: known[each] for each in newest if each in known}) != self._levels:
             self._levels = levels
             batch.put(Family.META, LEVELS, encode_levels(levels))
+
+    def _remember_store(self, hello: peer_pb2.Hello, batch: WriteBatch) -> None:
+        """Add the peers' newest incarnations that run in memory to `batch`, if they changed."""
+        known = self._in_memory | ({hello.incarnation} if hello.in_memory else set())
+        in_memory = known & {each.incarnation for each in self._peers.values()}
+        if in_memory != self._in_memory:
+            self._set_in_memory(in_memory)
+            batch.put(Family.META, _IN_MEMORY, b"".join(map(_NUMBER.pack, sorted(in_memory))))
 
     def _on_unknown_incarnation(self, hello: peer_pb2.Hello) -> None:
         """Mark the store as possibly missing writes (unproven).
@@ -506,6 +545,11 @@ class NodeIdentity:
             return (
                 f"{self.id} was removed from the cluster in or before topology version (epoch) "
                 f"{self.topology.epoch}"
+            )
+        if self.number in self._replica.topology.expelled:
+            return (
+                f"{self.id} was expelled after a long absence, and has discarded its data: it "
+                "rejoins as soon as it reaches a majority of the nodes"
             )
         return ""
 
@@ -584,14 +628,14 @@ class NodeIdentity:
         A request is stale if its partition's replicas have changed since the frame's topology
         epoch.
         """
-        if self._membership is None and not self.is_older(frame):
+        if not self.refuses(frame):
             return []  # the usual case
         stale = [request for request in event.requests if self._is_stale(request, frame.epoch)]
         event.requests = [request for request in event.requests if request not in stale]
         return [response for request in stale if (response := refuse(request)) is not None]
 
     def _is_stale(self, request: BackgroundRequest, epoch: int) -> bool:
-        if self._membership is not None:
+        if self._membership is not None or self.number in self.topology.expelled:
             return True
         if isinstance(request, SETTLE_REQUESTS):
             # Conflict resolution requests carry their own epoch, or are valid in any epoch.
@@ -607,9 +651,10 @@ class NodeIdentity:
         """Return whether the reads and writes of a frame must be rejected.
 
         That is so if the sender uses an older topology, or if this node has none yet and would
-        wrongly answer that keys do not exist.
+        wrongly answer that keys do not exist, or is expelled.
         """
-        return self._membership is not None or self.is_older(frame)
+        is_expelled = self.number in self._replica.topology.expelled
+        return self._membership is not None or is_expelled or self.is_older(frame)
 
     def install(self, message: kv_pb2.Topology) -> None:
         """Install a newer topology: store it durably, then apply it to the core and the links.
@@ -673,7 +718,25 @@ class NodeIdentity:
             return  # the restarted process will receive anything newer
         if self._is_syncing:
             raise StorageStalled("the previous topology is still being synced")
+        if self._is_expelled_by(topology) and not self._node.limits.memory_store_bytes:
+            self._stop(
+                ServeError(
+                    f"{self.id} was expelled as a node in memory, so the data that it has since "
+                    "stored on disk is outdated: delete its data directory, and start it again"
+                )
+            )
+            return
         self._use_when_durable(topology, self._store(topology), _SYNC_S)
+
+    def _is_expelled_by(self, topology: Topology) -> bool:
+        """Return whether a topology voids data that this process may hold."""
+        before, after = self.topology.member(self.id), topology.member(self.id)
+        return self._membership is None and must_restart(before, after)
+
+    def _stop(self, why: Exception) -> None:
+        self._is_restarting = True
+        assert self.pump is not None
+        self.pump.fail(why)
 
     def _use_when_durable(self, topology: Topology, position: Position, wait_s: float) -> None:
         was_syncing, self._is_syncing = self._is_syncing, not self.sync(position, wait_s)
@@ -685,15 +748,13 @@ class NodeIdentity:
             self._later(RETRY_S, partial(self._use_when_durable, topology, position, 0.0))
             return
         member, partitions = topology.member(self.id), self.topology.partitions
-        if member is None or (member.number, topology.partitions) == (
-            self._node.number,
-            partitions,
-        ):
+        if self._is_expelled_by(topology):
+            why = f"{self.id} was expelled after a long absence, and discards its data to rejoin"
+            self._stop(RestartRequired(why))
+        elif member is None or (member.number, topology.partitions) == (self.number, partitions):
             self._apply(topology)
-            return
-        self._is_restarting = True
-        assert self.pump is not None
-        self.pump.fail(RestartRequired(f"{self.id} joins {topology.name}"))
+        else:
+            self._stop(RestartRequired(f"{self.id} joins {topology.name}"))
 
     def _store(self, topology: Topology) -> Position:
         """Write the topology without a sync, and return the position of that write.
@@ -745,13 +806,27 @@ class NodeIdentity:
         log.info("topology_changed epoch=%d members=%d", topology.epoch, len(topology.members))
         if topology.has_conditional_writes and not self.topology.has_conditional_writes:
             log.info("conditional_writes_enabled epoch=%d", topology.epoch)
+        self._log_expulsions(topology)
         self._replica.follow(topology)
+        self._set_in_memory(self._in_memory)  # A peer may be a member only now.
         self._confirm_journal()
         if self.pump is not None:
             self.pump.submit(TopologyChanged(topology))
         self.follow()
         if has_forgotten:
             self._replica.mark_unproven(self._replica.proofs.owned())
+
+    def _log_expulsions(self, topology: Topology) -> None:
+        for member in topology.members:
+            was_expelled = member.number in self.topology.expelled
+            if member.is_expelled and not was_expelled:
+                log.warning(
+                    "member_expelled node=%s note=it runs in memory and has been away for too "
+                    "long, so the others purge tombstones without it, and it will return empty",
+                    member.id,
+                )
+            elif was_expelled and not member.is_expelled:
+                log.info("member_readmitted node=%s note=it is empty and refills", member.id)
 
     def _has_forgotten(self, topology: Topology) -> bool:
         """Return whether this node has lost its data: it is an existing member, but its store is
@@ -780,7 +855,7 @@ class NodeIdentity:
 
 def is_identity_key(key: bytes) -> bool:
     """Return whether a key of Family.META holds a part of a `NodeIdentity`."""
-    return key in (_OWN_START, TOPOLOGY, LEVELS) or key.startswith(_PEER_START)
+    return key in (_OWN_START, TOPOLOGY, LEVELS, _IN_MEMORY) or key.startswith(_PEER_START)
 
 
 def known_peers(engine: Engine) -> dict[str, Incarnation]:

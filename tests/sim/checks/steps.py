@@ -16,7 +16,7 @@
 - 1-hint-kept: a hint is deleted only when its replica has it durably, or w replicas if it is old.
 - 10-former-owners-keep: a former replica keeps its data until w replicas have it.
 - 2-reaped-with-proof: a tombstone or expired value is reaped only when every replica's node clock
-  covers its context.
+  covers its context. An expelled replica is left out.
 - 5-votes-are-facts: a replica votes only for versions that came directly from a coordinator, and
   votes are never lost.
 - 6-not-applied-unseen: a write reported as not applied is stored nowhere.
@@ -370,7 +370,7 @@ class Steps:
     ) -> None:
         """Check a fallback node's deletion of a hint."""
         for version in old.versions if old is not None else ():
-            owners = self._cluster.holders(key, node)
+            owners = self._active_holders(key, node)
             targets = [owner] if owner in owners else list(owners)
             if all(self._has_taken(target, key, version) for target in targets):
                 continue
@@ -559,10 +559,17 @@ class Steps:
         return any(covers(write.seen, dot) and dot not in write.unseen for dot in dots)
 
     def _check_proof(self, node: NodeNumber, key: StorageKey, old: Record) -> None:
-        for owner in self._cluster.holders(key, node):
+        for owner in self._active_holders(key, node):
             if not self.could_have_reported(owner, key, old.context):
                 message = f"node {node} reaps what the floors of node {owner} do not cover:"
                 self._fail("2-reaped-with-proof", key, f"{message} {brief_context(old.context)}")
+
+    def _active_holders(self, key: StorageKey, node: NodeNumber) -> Sequence[NodeNumber]:
+        """Return a key's replicas, without those that a node knows to be expelled."""
+        holders = self._cluster.holders(key, node)
+        incarnation = self._cluster.hosts[node].incarnation
+        expelled = () if incarnation is None else incarnation.topology.expelled
+        return [each for each in holders if each not in expelled] or holders
 
     def _is_absence(self, version: Version) -> bool:
         now_ms = self._cluster.wall_ms + self._judge.lead_ms

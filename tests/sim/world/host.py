@@ -5,6 +5,7 @@ ends them as faults dictate. In between they run on the real pump (tests/sim/wor
 
 Invariants:
 - An incarnation leaves its disk as a real process or machine would that died in the same way.
+- A node in memory keeps only the keys that a real one saves in its file.
 - A node that finds damage restarts and rebuilds its store.
 - A paused process does nothing. When it resumes, it runs the queued callbacks in order.
 - Callbacks that an ended incarnation had scheduled never run.
@@ -27,8 +28,10 @@ from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.core.versions.record import DamagedRecord, verify
+from kvnode.lifecycle.memory_start import is_kept, record_loss
 from kvnode.lifecycle.startup import StartedNode, StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
 from kvnode.storage.rebuild import Salvage, copy_readable
@@ -218,6 +221,8 @@ class Host:
         assert self.incarnation is None
         self._incarnations += 1
         self.disk.open()
+        if world.limits.memory_store_bytes and self._incarnations > 1:
+            self._lose_memory()
         try:
             begun = self._open(is_restored=is_restored)
         except (StorageError, ServeError) as exc:
@@ -259,6 +264,15 @@ class Host:
             if other.transport is not None and self.is_member and other is not self:
                 other.transport.dial(self.number)
         self.serve_redis()
+
+    def _lose_memory(self) -> None:
+        meta, incarnations = self._all(Family.META), self.disk.incarnations
+        self.wipe()
+        self.disk.incarnations = incarnations
+        for key, value in meta:
+            if is_kept(key):
+                self.disk.put(Family.META, key, value)
+        record_loss(self.disk)
 
     def serve_redis(self) -> None:
         """Start the Redis front end of a running member, if the cluster serves that protocol."""
@@ -439,6 +453,7 @@ class Host:
         self._end(f"{type(exc).__name__}: {exc}")
         if damaged:
             self.disk.rebuild_reason = str(exc)
+        if damaged or (isinstance(exc, RestartRequired) and self._world.limits.memory_store_bytes):
             self._world.after(_RESTART_US, self._restart, self._incarnations)
 
     def turn_away(self) -> None:

@@ -47,7 +47,8 @@ def has_compared_enough(
     is_handed_over = transfer is not None and transfer.stage is TransferStage.HANDING_OVER
     n = keyspace.n if keyspace.stage is TransferStage.FILLING else keyspace.copies
     required = (topology.holders if is_handed_over else topology.current_replicas)(partition, n)
-    return all(node in compared for node in required if node != number)
+    # An expelled owner will return empty, so waiting for it would recover nothing.
+    return all(node in compared for node in topology.active(required) if node != number)
 
 
 def without_promotions(

@@ -33,6 +33,9 @@ def _members(old: Topology, new: Topology) -> Iterator[str]:
         before = old.by_number(member.number)
         if before is None:
             yield f"{member.id} was added"
+        elif before.is_expelled != member.is_expelled:
+            event = "expelled after a long absence" if member.is_expelled else "readmitted"
+            yield f"{member.id} was {event}"
         elif changes := _changed(before, member, ("state", "address", "rack", "weight")):
             yield f"{member.id} changed: {changes}"
 

@@ -80,6 +80,9 @@ class Keeper:
     def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
         return self.owners
 
+    def active(self, nodes):
+        return nodes
+
     def is_dropped(self, key: StorageKey) -> bool:
         return self.dropped
 

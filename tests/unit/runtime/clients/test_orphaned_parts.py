@@ -36,7 +36,7 @@ class Memory:
         self.is_paused = self.is_cache = False
         self.leftovers = OrphanCollector(
             self,
-            owners=lambda _: OWNERS,
+            owners=lambda *_: OWNERS,
             is_mine=lambda _: self.is_mine,
             now_ms=lambda: self.now_ms,
             is_paused=lambda: self.is_paused,
@@ -220,7 +220,7 @@ def test_collector_knows_the_replicas_of_created_keyspaces_but_not_dropped_ones(
     for known, count in ((made, 3), (dropped, 0)):
         executor: Any = None
         leftovers = OrphanCollector.of(node(known), executor)
-        assert leftovers._owners("carts") == count
+        assert leftovers._owners("carts", b"k") == count
         assert leftovers._is_mine(cart(made)) is bool(count)
 
 

@@ -27,5 +27,5 @@ def test_ballot_of_an_unknown_kind_is_rejected() -> None:
 
 
 def test_status_report_round_trips() -> None:
-    status = MemberStatus(7, frozenset({3, 1}), 1 << 40, 5, keeps=True)
+    status = MemberStatus(7, frozenset({3, 1}), 1 << 40, 5, keeps=True, absent=frozenset({2}))
     assert decode_status(encode_status(status)) == status

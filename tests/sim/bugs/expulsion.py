@@ -1,0 +1,20 @@
+"""Mutants of the expulsion of a node in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvnode.core.rebalance import expulsion
+from tests.sim.bugs.planted import Place, everywhere, mutant
+
+
+@mutant("an expelled node keeps its data", breaks="2-deleted-stays-deleted")
+def _keeps_data() -> Sequence[Place]:
+    """A node that learns of its expulsion does not restart, and is readmitted with old values."""
+    return everywhere(expulsion.must_restart, lambda before, after: False)
+
+
+@mutant("a write quorum is expelled", breaks="2-deleted-stays-deleted")
+def _quorum_expelled() -> Sequence[Place]:
+    """Two nodes that were cut off together are expelled, with the writes that only they have."""
+    return everywhere(expulsion.can_spare, lambda topology, away: True)
