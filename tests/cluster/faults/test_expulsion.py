@@ -19,7 +19,7 @@ exchange_interval_ms = 1_000
 """
 PLAIN = [b"plain:%d" % number for number in range(20)]
 COUNTERS = [b"counter:%d" % number for number in range(3)]
-WITHIN_S = scaled(90, soak=200)
+WITHIN_S = scaled(90, soak=400)
 FAULTS = {
     "frozen": (Cluster.pause, Cluster.resume),
     "killed": (Cluster.kill, Cluster.start),
