@@ -34,7 +34,7 @@ def store_every_kind(cache, value):
         cache.hash(b"hash:%d" % number).update({b"field": value, value: b"v"})
         cache.delete(b"computed:%d" % number)
         assert cache.get_or_set(b"computed:%d" % number, lambda: value) == value
-        cache.incr(COUNTERS[number])
+        cache.incr(COUNTERS[number], timeout=20)  # The timeout lengthens its writer's life.
 
 
 def churn(cache, name):
