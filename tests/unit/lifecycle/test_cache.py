@@ -19,8 +19,8 @@ from tests.unit.runtime.builders import until
 pytestmark = pytest.mark.slow
 
 
-async def test_concurrent_misses_compute_once_and_leave_only_the_value(tmp_path):
-    cluster = Cluster(tmp_path, 1, "[limits]\nmax_skew_ms = 5000\n")
+async def test_concurrent_misses_compute_once(tmp_path):
+    cluster = Cluster(tmp_path, 1)
     async with cluster.node() as node, kvclient.AsyncClient(node.address, timeout=60) as db:
         pages, calls = db.as_json(), []
 
@@ -34,7 +34,14 @@ async def test_concurrent_misses_compute_once_and_leave_only_the_value(tmp_path)
         assert 0 < await db.ttl("home") <= 601
         assert await db.get_or_set("k" * KEY_BYTES, lambda: b"long") == b"long"
         assert await db.collection("c").get_or_set("home", lambda: b"entry") == b"entry"
-        await until(lambda: node.server.node.replica.trees.census.records == 3)
+
+
+async def test_a_miss_leaves_no_record_of_its_lock(tmp_path):
+    cluster = Cluster(tmp_path, 1, "[limits]\nmax_skew_ms = 1000\n")
+    async with cluster.node() as node, kvclient.AsyncClient(node.address, timeout=60) as db:
+        while await db.get("k") is None:  # A slow miss may not store with so short a `max_skew_ms`.
+            await db.get_or_set("k", lambda: b"v")
+        await until(lambda: node.server.node.replica.trees.census.records == 1)
 
 
 async def test_a_cancelled_caller_frees_its_lock(tmp_path):
