@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -228,8 +229,13 @@ class Evictor(Service):
 
     def _remover(self, count: KeyspaceBytes) -> Remover:
         are_all_up = len(self._view[1]) == len(self._replica.topology.members)
-        shared = self._requests, self._recency, self._leaders, self._evictions
-        return Remover(self._replica, count.keyspace, *shared, are_all_up=are_all_up)
+        shared = self._requests, self._recency, self._leaders
+        on_evicted = partial(self._on_evicted, count.keyspace.name)
+        return Remover(self._replica, count.keyspace, *shared, on_evicted, are_all_up=are_all_up)
+
+    def _on_evicted(self, keyspace: str, key: StorageKey) -> None:
+        self._evictions[keyspace] += 1
+        self.tick.out.evicted += (key,)
 
     def _start(
         self, cache: _Cache, count: KeyspaceBytes, key: StorageKey, size: int, steps: Steps[None]

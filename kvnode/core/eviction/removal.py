@@ -9,7 +9,7 @@ Invariant: a key is deleted only under its latches, and so never during a Redis 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 
@@ -18,7 +18,7 @@ from kvnode.core.batch import Family
 from kvnode.core.eviction.leaders import Leaders
 from kvnode.core.eviction.protection import is_protected
 from kvnode.core.eviction.recency import Recency
-from kvnode.core.eviction.requests import Postponed, Requests, Write
+from kvnode.core.eviction.requests import Postponed, Requests, Write, client_id
 from kvnode.core.eviction.sampling import Candidate, written_ms
 from kvnode.core.jobs.steps import Steps
 from kvnode.core.keys import StorageKey, called, encode_key, is_plain, members_of
@@ -27,6 +27,7 @@ from kvnode.core.replica.record_sizes import value_size
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Consistency, Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Record, covers
+from kvnode.core.versions.fills import superseded_below
 from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER
@@ -63,7 +64,7 @@ class Remover:
     """Creates the removals of one keyspace's keys."""
 
     __slots__ = (
-        "_are_all_up", "_evictions", "_keyspace", "_leaders", "_recency", "_replica", "_requests",
+        "_are_all_up", "_keyspace", "_leaders", "_on_evicted", "_recency", "_replica", "_requests",
     )  # fmt: skip
 
     def __init__(
@@ -73,13 +74,13 @@ class Remover:
         requests: Requests,
         recency: Recency,
         leaders: Leaders,
-        evictions: Counter[str],
+        on_evicted: Callable[[StorageKey], None],
         *,
         are_all_up: bool,
     ) -> None:
         self._are_all_up, self._leaders = are_all_up, leaders
         self._replica, self._keyspace = replica, keyspace
-        self._requests, self._recency, self._evictions = requests, recency, evictions
+        self._requests, self._recency, self._on_evicted = requests, recency, on_evicted
 
     def remove(self, candidate: Candidate) -> Steps[None]:
         """Evict a key, unless it has been used since it was sampled."""
@@ -140,27 +141,47 @@ class Remover:
     def _remove_key(self, key: StorageKey, record: Record) -> Steps[None]:
         if is_protected(record, self._replica.wall_ms):
             return
-        is_live = not is_absence(record, self._replica.wall_ms)
-        yield from self._delete(key, record)
-        self._evictions[self._keyspace.name] += is_live
+        try:
+            if (yield from self._delete(key, record)):
+                self._report(key, record)
+        except Postponed:
+            # A delete that has timed out still spreads from this replica, and is not made again.
+            current = yield from self._requests.local_read(key)
+            if self._has_own_delete(record, current):
+                self._report(key, record)
+            raise
         if has_header(record):
             yield from self._remove_members(key)
 
-    def _delete(self, key: StorageKey, record: Record) -> Steps[None]:
-        """Delete a key between two Redis commands, unless one of them has changed its record."""
-        if is_plain(key):
-            yield from self._requests.latched(
-                self._keyspace, key, self._delete_unchanged(key, record)
-            )
-        else:  # Commands use no entries of collections.
-            yield from self._delete_unused(key, record)
+    def _report(self, key: StorageKey, deleted: Record) -> None:
+        """Report an eviction, unless the value has expired, which the replicas then report."""
+        if not is_absence(deleted, self._replica.wall_ms):
+            self._on_evicted(key)
 
-    def _delete_unchanged(self, key: StorageKey, record: Record) -> Steps[None]:
+    def _has_own_delete(self, before: Record, current: Record) -> bool:
+        """Return whether a key has become absent through a plain delete of this evictor."""
+        return is_absence(current, 0) and any(
+            each.write_id.startswith(client_id(self._replica))
+            and not (covers(before.context, each.dot) or is_proposal(each.extension))
+            for each in current.versions
+        )
+
+    def _delete(self, key: StorageKey, record: Record) -> Steps[bool]:
+        """Delete a key between two Redis commands, unless one of them has changed its record.
+
+        Returns False if the delete has met a newer write, which stays.
+        """
+        if not is_plain(key):  # Commands use no entries of collections.
+            return (yield from self._delete_unused(key, record))
+        steps = self._delete_unchanged(key, record)
+        return (yield from self._requests.latched(self._keyspace, key, steps))
+
+    def _delete_unchanged(self, key: StorageKey, record: Record) -> Steps[bool]:
         if _is_changed(record, (yield from self._requests.local_read(key))):
             raise Postponed(_POLLS_US[0])
-        yield from self._delete_unused(key, record)
+        return (yield from self._delete_unused(key, record))
 
-    def _delete_unused(self, key: StorageKey, record: Record) -> Steps[None]:
+    def _delete_unused(self, key: StorageKey, record: Record) -> Steps[bool]:
         write = self._delete_of(key, record)
         if type_of(record).is_convergent:
             # The delete of a CRDT also removes the updates that this replica has missed.
@@ -173,6 +194,11 @@ class Remover:
         must_win = must_win and not is_absence(record, self._replica.wall_ms)
         if must_win and decode_result(result.number).verdict is not Verdict.WON:
             raise Postponed
+        if type(write.operation) is Delete and write.operation.is_explicit:
+            # Such a delete reports no newer write, but it brings that write to this replica.
+            current = yield from self._requests.local_read(key)
+            return is_absence(current, 0)
+        return not result.newer
 
     def _delete_of(self, key: StorageKey, record: Record) -> Write:
         """Return the delete that removes the versions of `record`."""
@@ -189,7 +215,8 @@ class Remover:
             return Write(key, Delete(), record.context, max(self._now(), newest.timestamp + 1))
         # With the value's own timestamp, the tombstone supersedes just what the value did, and is
         # older than any later write.
-        return Write(key, Delete(newest.is_explicit), record.context, newest.timestamp)
+        below = superseded_below(newest)
+        return Write(key, Delete(not below), record.context, below or newest.timestamp)
 
     def _now(self) -> int:
         return self._replica.clock.tick(self._replica.wall_ms)

@@ -31,6 +31,11 @@ _LATCH_POLL_US = 1_000, 20_000
 _Result = TypeVar("_Result")
 
 
+def client_id(replica: Replica) -> bytes:
+    """Return the bytes with which the write ids of this node's evictor begin."""
+    return EVICTION_MARK + replica.actor.to_bytes(8)[len(EVICTION_MARK) :]
+
+
 class Write(NamedTuple):
     """A write that an eviction makes."""
 
@@ -135,8 +140,7 @@ class Requests:
         self, keyspace: Keyspace, write: Write, resume: Callable[[PutResult | Failure], None]
     ) -> None:
         replica, internal = self._replica, self._coordinator.internal
-        client = EVICTION_MARK + replica.actor.to_bytes(8)[len(EVICTION_MARK) :]
-        write_id = client + replica.request_ids.next(job_tag(None)).to_bytes(8)
+        write_id = client_id(replica) + replica.request_ids.next(job_tag(None)).to_bytes(8)
         internal.writes.append(
             ClientWrite(
                 internal.expect(resume), write.key, keyspace, keyspace.w, self._deadline(),

@@ -6,7 +6,8 @@ per owner, uses a lower rate, and pauses after each batch (kvnode.core.pacing).
 
 A hint for a node that no longer owns the key goes to all current owners. A hint for a dropped
 keyspace goes to any one owner, which stores nothing but records the write's id (dot). That owner's
-node clock (its summary of seen writes) would otherwise keep a gap at that id forever.
+node clock (its summary of seen writes) would otherwise keep a gap at that id forever. A hint for
+an expelled member goes to the key's other owners, from which that member will refill.
 
 Invariants:
 - A hint is deleted only after every recipient has acknowledged it durably.
@@ -70,6 +71,9 @@ class Placement(Protocol):
 
     def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
         """Return the nodes that replicate a key, including pending replicas."""
+
+    def active(self, nodes: Sequence[NodeNumber]) -> Sequence[NodeNumber]:
+        """Return these nodes without the expelled ones."""
 
     def is_dropped(self, key: StorageKey) -> bool:
         """Return whether a key's keyspace has been dropped."""
@@ -199,7 +203,8 @@ class Handoff(Service):
             while walk.cursor is not None and (walk.reroutes or self._may_walk(owner)):
                 yield from self._send_batch(owner, walk)
             if walk.cursor is None:
-                if not (owner in self._up or (walk.reroutes and not walk.needs_another_pass)):
+                is_last_pass = walk.reroutes and not walk.needs_another_pass
+                if not (self._is_deliverable(owner) or is_last_pass):
                     rest_us = _LONG_REST_US
                 walk.reroutes, walk.needs_another_pass = walk.needs_another_pass, False
             yield from self._rest(walk, self.now + rest_us)
@@ -247,13 +252,17 @@ class Handoff(Service):
         return walk.in_flight + self._batch_size() <= self._limits.hint_window
 
     def _may_walk(self, owner: NodeNumber) -> bool:
-        """Return whether scanning an owner's hints is useful: the owner is reachable, or some of
-        its hints have expired.
+        """Return whether scanning an owner's hints is useful: the owner is reachable or expelled,
+        or some of its hints have expired.
         """
         # The oldest hint's creation time is rounded down to a second, so assume the end of that
         # second.
         ledger = self._hints.ledgers[owner]
-        return ledger.pending > 0 and (owner in self._up or self._is_aged(ledger.oldest_ms + 999))
+        is_aged = self._is_aged(ledger.oldest_ms + 999)
+        return ledger.pending > 0 and (is_aged or self._is_deliverable(owner))
+
+    def _is_deliverable(self, owner: NodeNumber) -> bool:
+        return owner in self._up or not self._placement.active([owner])
 
     def _is_aged(self, created_ms: int) -> bool:
         return self.tick.wall_ms - created_ms > self._limits.hint_age_ms
@@ -282,6 +291,7 @@ class Handoff(Service):
         owners = self._placement.owners_of(key)
         if self._placement.is_dropped(key):
             return [next((node for node in owners if node in self._up), owner)]
+        owners = self._placement.active(owners) or owners
         return [owner] if owner in owners else list(owners)
 
     def _start(

@@ -4,7 +4,7 @@ This module sends the batch to the other replicas, passes their responses to the
 machine (kvnode.core.quorum.write_op), and answers the clients. With sloppy quorums, each replica
 that is down or suspected gets a fallback node: the next healthy node on the ring that is not yet
 part of the write, and is in that replica's region. A replica that counts in no quorum gets none,
-because anti-entropy repairs it.
+because anti-entropy repairs it. An expelled replica gets one only if w cannot be met otherwise.
 
 `start`, `on_reply` and `on_wake` take whole batches. All other methods take a batch of one.
 """
@@ -27,7 +27,7 @@ from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.replica import AppliedWrite, Replica
-from kvnode.core.ring.quorums import by_need, is_counted
+from kvnode.core.ring.quorums import are_met, by_need, is_counted
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import Record
@@ -211,6 +211,9 @@ class Replication:
         if not (
             op.request.keyspace.sloppy and is_counted(op.quorums, slot) and op.needs_fallback(slot)
         ):
+            return False
+        topology = self._replica.topology
+        if slot in topology.expelled and are_met(op.quorums, topology.active(op.holders)):
             return False
         for node in self._ops.fallbacks(op.request.key, self._ops.neighbors(slot, op.holders)):
             if not op.takes_part(node) and node != self._replica.number:

@@ -262,7 +262,7 @@ class Reaper(Service):
         holdings, topology = self._holdings, self._replica.topology
         owned = {*topology.partitions_of(self._replica.number)}
         due = [each for each in due if each in owned]
-        for member in topology.members:
+        for member in topology.active_members:
             if member.number == self._replica.number:
                 continue
             # A digest of 0 requests the member's node clock without starting an anti-entropy
@@ -282,6 +282,9 @@ class Reaper(Service):
         response = (yield Ask({member: request}, _LATE_ANSWERS_US)).get(member)
         if not isinstance(response, RootsResponse):
             return
+        topology = self._replica.topology
+        if topology.expelled and response.epoch < topology.epoch:
+            return  # The sender may still accept data from an expelled member.
         if response.keeps_nothing:
             self.expiry.on_nothing_kept(member)
         for answer in response.answers:

@@ -98,6 +98,7 @@ class Rebalancer(Service):
         self._keeps = keeps
         self._journal_end = journal_end
         self._leave_at: int | None = None
+        self._absent: frozenset[NodeNumber] = frozenset()
         self._driver = RebalanceDriver(number)
         self._statuses: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
@@ -146,6 +147,12 @@ class Rebalancer(Service):
         self._statuses[sender] = status
         self._proposer.on_store_id(sender, status.voter)
 
+    def report_absent(self, absent: frozenset[NodeNumber]) -> None:
+        """Set `MemberStatus.absent`, and report a change at once."""
+        if absent != self._absent:
+            self._absent, self._poll_at = absent, Instant(0)
+            self.wake()
+
     def run(self) -> Steps[None]:
         """Send the status reports, and propose the rebalancing steps that fall to this member."""
         while True:
@@ -181,6 +188,7 @@ class Rebalancer(Service):
             *self.disk_usage(),
             keeps=self._keeps(),
             voter=self._proposer.voting_id,
+            absent=self._absent,
         )
         status = self._with_journal(status, now)
         self._statuses[self._number] = status
