@@ -119,7 +119,6 @@ def test_expired_counters_entries_and_typed_keys_are_deleted(space):
 
 
 @slow
-@pytest.mark.threshold("kvnode.runtime.clients.feeds.PAGE_CHANGES")
 def test_pages_keep_their_limit_and_shards_divide_the_keys(space):
     shards = [Consumer(space, shard=(index, 3), limit=100) for index in range(3)]
     whole = Consumer(space, limit=10**12)

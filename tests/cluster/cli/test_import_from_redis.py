@@ -74,12 +74,6 @@ def writes_of(redis):
     return next(x for x in redis("INFO", "persistence").split() if b"changes_since" in x)
 
 
-@pytest.mark.threshold(
-    "kvnode.cli.exports.from_redis.copying.KEYS_AT_ONCE",
-    "kvnode.cli.exports.from_redis.copying.SMALL_STRING_BYTES",
-    "kvnode.cli.exports.from_redis.reading.FIRST_PAGE_MEMBERS",
-    "kvnode.cli.exports.from_redis.reading.PIECE_BYTES",
-)
 def test_all_types_are_copied_with_their_ttls_and_a_second_run_changes_nothing(
     run, redis, address, db, rng
 ):

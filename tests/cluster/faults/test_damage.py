@@ -111,7 +111,6 @@ def test_corrupt_store_never_returns_wrong_data_or_a_false_not_found(
         assert "Traceback" not in log, what
 
 
-@pytest.mark.threshold("kvnode.storage.rebuild._SLICE")
 def test_read_of_a_corrupt_block_rebuilds_the_store_under_the_same_pid(
     cluster: Cluster,
 ) -> None:
@@ -178,7 +177,6 @@ def takes_part(nodes: Nodes, name: str) -> bool:
     return False
 
 
-@pytest.mark.threshold("Limits.min_free_bytes")
 @pytest.mark.root
 def test_full_disk_rejects_only_puts_on_that_node_and_recovers_when_freed(
     cluster: Cluster,

@@ -98,7 +98,6 @@ def test_after_all_nodes_restart_the_cluster_is_empty_and_serves_a_connected_cli
             db.changes(cursor)
 
 
-@pytest.mark.threshold("Limits.memory_store_bytes")
 def test_full_nodes_refuse_puts_but_refill_a_peer_and_accept_deletes():
     value = random.Random(1).randbytes(20_000)
     limit = "[limits]\nmemory_store_bytes = 2000000\n"

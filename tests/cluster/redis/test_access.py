@@ -104,9 +104,6 @@ def test_rights_apply_to_an_open_connection_and_removing_the_user_closes_it(clus
             ada.receive()
 
 
-@pytest.mark.threshold(
-    "kvnode.redis.server.connection.READ_AHEAD_BYTES", "kvnode.redis.server.connection._SLICE_BYTES"
-)
 def test_pipeline_that_is_written_before_any_reply_is_read_does_not_deadlock(cluster):
     """Both directions carry more than the socket buffers and the node's read-ahead hold."""
     count = scaled(10_000, soak=100_000)
@@ -122,7 +119,6 @@ def test_replies_before_a_protocol_error_arrive_although_the_client_goes_on_writ
         assert admin.receive() == Error("ERR Protocol error: invalid multibulk length")
 
 
-@pytest.mark.threshold("kvnode.redis.server.connection.UNREAD_BYTES_MAX")
 @needs_proc
 def test_thousands_of_large_replies_that_nobody_reads_take_bounded_memory(cluster):
     with connect(cluster) as admin, connect(cluster) as deaf, growth_of(cluster) as growth:

@@ -58,7 +58,6 @@ def test_subscriber_on_another_node_reads_the_write_that_a_message_announces(tri
             assert reader("GET", subscriber.receive()[2]) == b"done"
 
 
-@pytest.mark.threshold("kvnode.redis.cluster.broker.SUBSCRIBER_BACKLOG_BYTES")
 def test_subscriber_that_does_not_read_is_disconnected(trio):
     with connect(trio, "n1") as publisher, connect(trio, "n1") as subscriber:
         subscriber("SUBSCRIBE flood")

@@ -28,9 +28,6 @@ def answered(redis, *command):
     raise AssertionError(reply.text)
 
 
-@pytest.mark.threshold(
-    "kvnode.core.summaries.cache.SUMMARY_SLICE", "kvnode.redis.typed.summaries.SCANNED_MEMBERS"
-)
 def test_sizes_and_ranks_stay_exact_when_a_node_is_killed_and_restarted(tmp_path) -> None:
     rounds, halfway = scaled(20, soak=1_000), Barrier(3, timeout=120)
 

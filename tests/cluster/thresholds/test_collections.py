@@ -1,7 +1,4 @@
-"""A collection that is large enough to be compared by chunk digests survives the loss of a node.
-
-docs/internals/thresholds.md explains the `threshold` markers.
-"""
+"""A collection that is large enough to be compared by chunk digests survives the loss of a node."""
 
 from __future__ import annotations
 
@@ -26,11 +23,6 @@ def entries(numbers: range) -> dict[bytes, bytes]:
     return {b"%08d" % number: b"value %d" % number for number in numbers}
 
 
-@pytest.mark.threshold(
-    "kvnode.core.antientropy.exchange.PAGE",
-    "kvnode.core.antientropy.range_cursor.FEW",
-    "kvnode.core.antientropy.streaming.SLICE",
-)
 @pytest.mark.timeout(scaled(240, soak=3_600))
 @pytest.mark.parametrize(
     "recovery", [Recovery.ANTI_ENTROPY, Recovery.WIPE], ids=["killed", "wiped"]

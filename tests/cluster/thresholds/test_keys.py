@@ -1,7 +1,4 @@
-"""More keys than any slice, page, frame or window holds survive the loss of a node.
-
-docs/internals/thresholds.md explains the `threshold` markers.
-"""
+"""More keys than any slice, page, frame or window holds survive the loss of a node."""
 
 from __future__ import annotations
 
@@ -70,38 +67,6 @@ def check_listings(rig: Rig, name: bytes, *, r: int) -> None:
     assert list(rig.db.collection(name).keys(reverse=True, r=r)) == sorted(room, reverse=True)
 
 
-@pytest.mark.threshold(
-    "Bounds.batch_in_flight",
-    "Bounds.batch_unseen",
-    "Bounds.frame_operations",
-    "Limits.exchange_window",
-    "Limits.frame_operations",
-    "Limits.hint_window",
-    "kvclient._calls.batches.RANGE_DELETE_KEYS",
-    "kvclient._routing.attempts.TOGETHER",
-    "kvnode.core.antientropy.exchange.PAGE",
-    "kvnode.core.antientropy.exchange._SUSPECTS",
-    "kvnode.core.antientropy.exchange_runner._OPEN_MAX",
-    "kvnode.core.antientropy.exchange_runner._RUNNING_MAX",
-    "kvnode.core.antientropy.schedule._BATCH",
-    "kvnode.core.antientropy.streaming.SLICE",
-    "kvnode.core.constants.PAGE_KEYS",
-    "kvnode.core.constants.PAGE_KEYS_BUSY",
-    "kvnode.core.constants.SEEN_INTERVALS_MAX",
-    "kvnode.core.constants.SLICE_BUSY",
-    "kvnode.core.constants.SLICE_KEYS",
-    "kvnode.core.constants.SLICE_STEP",
-    "kvnode.core.constants.TURN_OPERATIONS",
-    "kvnode.core.handoff.delivery._SLICE",
-    "kvnode.core.keyspace_cleanup._SLICE",
-    "kvnode.core.keyspace_cleanup._SLICE_BUSY",
-    "kvnode.core.quorum.write_coordinator._BATCH_MAX",
-    "kvnode.core.reaping.reaper._LINES",
-    "kvnode.core.reaping.reaper._SLICE",
-    "kvnode.core.reaping.reaper._SLICE_BUSY",
-    "kvnode.core.scan.page._SMALL",
-    "kvnode.runtime.clients.lists.STEP_ROWS",
-)
 @EACH_RECOVERY
 def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node(
     tmp_path: Path, recovery: Recovery
@@ -137,19 +102,6 @@ def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold(
-    "Bounds.batch_in_flight",
-    "Bounds.batch_unseen",
-    "kvclient._routing.attempts.TOGETHER",
-    "kvnode.core.constants.PAGE_KEYS",
-    "kvnode.core.constants.PAGE_KEYS_BUSY",
-    "kvnode.core.constants.PAGE_READS",
-    "kvnode.core.constants.SLICE_BUSY",
-    "kvnode.core.constants.SLICE_KEYS",
-    "kvnode.core.constants.SLICE_STEP",
-    "kvnode.core.scan.page._SMALL",
-    "kvnode.runtime.clients.lists.STEP_ROWS",
-)
 def test_listings_merge_thousands_of_differences_with_a_stale_replica(tmp_path: Path) -> None:
     count = max(constants.PAGE_KEYS, constants.SLICE_KEYS) + 300
     # Anti-entropy does not repair a key before the grace period is over, so only reads do.
@@ -170,11 +122,6 @@ def test_listings_merge_thousands_of_differences_with_a_stale_replica(tmp_path: 
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold(
-    "kvnode.core.antientropy.range_cursor.FEW",
-    "kvnode.core.antientropy.tree_rebuild.SLICE",
-    "kvnode.core.replica.chunk_digests.RUN",
-)
 def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_changing(
     tmp_path: Path,
 ) -> None:
@@ -219,9 +166,6 @@ def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_chan
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold(
-    "kvnode.core.constants.RUNS_MAX", "kvnode.core.constants.SUMMED_MAX", lowered=True
-)
 def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_path: Path) -> None:
     kept, chunks, chunk_entries, pages = 2, 4, 32, 2
     lowered = {
@@ -246,12 +190,6 @@ def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_p
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold("Limits.hint_bytes", "kvnode.core.constants.OWN_WRITES_MAX", lowered=True)
-@pytest.mark.threshold(
-    "Limits.hint_window",
-    "kvnode.core.handoff.delivery._SLICE",
-    "kvnode.core.handoff.hints.GONE_MAX",
-)
 def test_writes_beyond_the_limits_of_hints_arrive_by_anti_entropy(tmp_path: Path) -> None:
     value, fitting, remembered = bytes(1_000), 400, 16
     limits = BRISK | {"hint_bytes": fitting * len(value)}
@@ -284,12 +222,6 @@ def test_writes_beyond_the_limits_of_hints_arrive_by_anti_entropy(tmp_path: Path
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold(
-    "kvnode.core.antientropy.tree_rebuild.SLICE", "kvnode.core.replica.leaves._SPARSE_BELOW"
-)
-@pytest.mark.threshold(
-    "kvnode.core.constants.TREE_RING", "kvnode.core.constants.TREE_STEP", lowered=True
-)
 def test_hash_trees_are_reloaded_from_a_wrapped_ring_and_rebuilt_in_slices(tmp_path: Path) -> None:
     ring = 64
     lowered = {"kvnode.core.constants.TREE_RING": ring}
@@ -318,13 +250,6 @@ def test_hash_trees_are_reloaded_from_a_wrapped_ring_and_rebuilt_in_slices(tmp_p
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold("kvnode.core.constants.DAMAGED_KEYS_MAX", lowered=True)
-@pytest.mark.threshold(
-    "kvnode.core.integrity.recovery._WINDOW",
-    "kvnode.core.integrity.scrub.SLICE_BYTES",
-    "kvnode.core.integrity.scrub.SLICE_KEYS_MAX",
-    "kvnode.core.integrity.scrub._FIRST_SLICE",
-)
 def test_the_scrub_repairs_more_damaged_records_than_a_node_remembers(tmp_path: Path) -> None:
     remembered = 2 * damage_recovery._WINDOW
     lowered = {
@@ -357,7 +282,6 @@ def test_the_scrub_repairs_more_damaged_records_than_a_node_remembers(tmp_path: 
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold("Bounds.session_keys", "kvnode.core.antientropy.streaming.SLICE_BUSY_BYTES")
 def test_a_session_with_more_keys_than_it_tracks_reads_its_writes(tmp_path: Path) -> None:
     count = BOUNDS.session_keys + 100
     with rig_for(tmp_path, Recovery.WIPE) as rig:

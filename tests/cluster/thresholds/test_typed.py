@@ -1,7 +1,4 @@
-"""The space of deleted, expired and emptied typed keys comes back, also on a node that was down.
-
-docs/internals/thresholds.md explains the `threshold` markers.
-"""
+"""The space of deleted, expired and emptied typed keys comes back, also on a node that was down."""
 
 from __future__ import annotations
 
@@ -23,7 +20,6 @@ ADDS = {"HSET": PAIRS[::-1], "SADD": MEMBERS, "ZADD": PAIRS, "PFADD": MEMBERS, "
 REMOVALS = {"HSET": "HDEL", "SADD": "SREM", "ZADD": "ZREM"}
 
 
-@pytest.mark.threshold("kvnode.redis.typed.keys.MEMBERS_PER_STEP")
 def test_deleted_expired_and_emptied_typed_keys_leave_no_record(tmp_path: Path) -> None:
     lowered = {"kvnode.core.constants.CRDT_TOMBSTONE_MS": 0}
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, lowered=lowered, limits=LIMITS) as rig:

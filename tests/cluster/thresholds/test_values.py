@@ -1,5 +1,4 @@
-"""Values on both sides of every byte threshold survive the loss of a node
-(docs/internals/thresholds.md)."""
+"""Values on both sides of every byte threshold survive the loss of a node."""
 
 from __future__ import annotations
 
@@ -58,25 +57,6 @@ def check_chunks(rig: Rig) -> None:
         assert chunks_held(engine) == chunks_needed(engine) != []
 
 
-@pytest.mark.threshold(
-    "Bounds.bulk_bytes",
-    "Bounds.frame_bytes",
-    "Limits.bulk_bytes",
-    "Limits.frame_bytes",
-    "Limits.value_bytes",
-    "kvclient.bounds.KEY_BYTES",
-    "kvnode.core.constants.KEY_BYTES_MAX",
-    "kvnode.core.constants.METADATA_ONLY_BYTES",
-    "kvnode.core.constants.PAGE_BYTES",
-    "kvnode.core.constants.SLICES_AT_ONCE",
-    "kvnode.core.constants.SLICE_BYTES",
-    "kvnode.core.turns.precompute.PRECOMPUTE_FROM",
-    "kvnode.runtime.disk.staging.STAGED_FROM",
-    "kvnode.storage.chunks.CHUNK_BYTES",
-    "kvnode.storage.rocks.BLOB_BYTES",
-    "kvproto.http2.FRAME_BYTES_MAX",
-    "kvproto.large.LARGE_BYTES",
-)
 @pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
 def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: Recovery) -> None:
     chance = random.Random(1)
@@ -105,17 +85,6 @@ def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: R
         assert list(rig.store(VICTIM).glob("*.blob"))
 
 
-@pytest.mark.threshold("Limits.block_cache_bytes", "Limits.outbox_bytes", lowered=True)
-@pytest.mark.threshold(
-    "Bounds.batch_bytes_in_flight",
-    "Bounds.batch_part_bytes",
-    "kvnode.core.constants.PAGE_BYTES",
-    "kvnode.core.constants.SCAN_BYTES",
-    "kvnode.core.constants.SLICE_BYTES",
-    "kvnode.core.constants.TURN_BYTES",
-    "kvnode.runtime.disk.staging.STAGED_FROM",
-    "kvnode.storage.chunks.CHUNK_BYTES",
-)
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
 def test_a_backlog_larger_than_the_outbox_reaches_a_restarted_node(
@@ -141,15 +110,6 @@ def test_a_backlog_larger_than_the_outbox_reaches_a_restarted_node(
         check_chunks(rig)
 
 
-@pytest.mark.threshold(
-    "kvclient._calls.large_values._WINDOW",
-    "kvnode.cli.backup.restore._AT_ONCE",
-    "kvnode.cli.backup.restore._BYTES",
-    "kvnode.cli.backup.restore._KEYS",
-    "kvnode.cli.backup.segments.SEGMENT_LEAST",
-    "kvnode.cli.exports.importing._ROWS",
-    "kvproto.parts.PART_BYTES",
-)
 @pytest.mark.timeout(400)
 def test_files_in_parts_imports_and_backups_reach_a_restarted_node(tmp_path: Path) -> None:
     chance = random.Random(3)

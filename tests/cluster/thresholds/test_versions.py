@@ -1,7 +1,4 @@
-"""Records at their limits of siblings, writers and actors survive the loss of a node.
-
-docs/internals/thresholds.md explains the `threshold` markers.
-"""
+"""Records at their limits of siblings, writers and actors survive the loss of a node."""
 
 from __future__ import annotations
 
@@ -63,22 +60,6 @@ def logged_losers(rig: Rig) -> dict[bytes, set[bytes | None]]:
     return losers
 
 
-@pytest.mark.threshold(
-    "kvnode.core.constants.RECORD_BYTES_MAX",
-    "kvnode.core.constants.SIBLINGS_KEPT",
-    "kvnode.core.constants.SIBLINGS_KEPT_BYTES",
-    "kvnode.core.constants.SIBLINGS_MAX",
-    lowered=True,
-)
-@pytest.mark.threshold(
-    "Bounds.frame_bytes",
-    "Limits.explain_bytes",
-    "Limits.frame_bytes",
-    "kvnode.core.constants.TURN_BYTES",
-    "kvnode.core.constants.WRITER_DOTS_MAX",
-    "kvnode.core.versions.duplicates.CLIENTS_MAX",
-    "kvnode.core.versions.duplicates.EXPLICIT_MAX",
-)
 @EACH_RECOVERY
 def test_records_with_the_most_siblings_reach_a_restarted_node(
     tmp_path: Path, recovery: Recovery
@@ -137,9 +118,6 @@ def test_records_with_the_most_siblings_reach_a_restarted_node(
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold(
-    "kvnode.core.constants.RECORD_BYTES_MAX", "kvnode.core.constants.SIBLINGS_MAX"
-)
 def test_replicas_whose_siblings_exceed_the_limit_together_converge_once_a_client_merges(
     tmp_path: Path,
 ) -> None:
@@ -210,8 +188,6 @@ def count_briefly(rig: Rig, node: str, keys: list[bytes]) -> None:
         keys, life_ms = [keys[failure.id - 1] for failure in failures], 2 * life_ms
 
 
-@pytest.mark.threshold("kvnode.core.constants.COUNTER_WRITERS_MAX", lowered=True)
-@pytest.mark.threshold("kvnode.core.constants.COUNTER_WRITERS_KEPT")
 @EACH_RECOVERY
 def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
     tmp_path: Path, recovery: Recovery
@@ -239,7 +215,6 @@ def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
         assert totals.folded >= constants.COUNTER_WRITERS_KEPT
 
 
-@pytest.mark.threshold("kvnode.core.reaping.cleanup._BATCH")
 def test_expired_and_deleted_counters_leave_no_record_and_their_keys_can_be_locked(
     tmp_path: Path,
 ) -> None:
@@ -268,10 +243,6 @@ def test_expired_and_deleted_counters_leave_no_record_and_their_keys_can_be_lock
         assert all(len([*rig.stored(node, Family.RECORDS)]) == 2 for node in rig.cluster.ids)
 
 
-@pytest.mark.threshold(
-    "kvnode.core.versions.duplicates.CLIENTS_MAX", "kvnode.core.versions.duplicates.EXPLICIT_MAX"
-)
-@pytest.mark.threshold("kvnode.core.constants.CONTEXT_ENTRIES_MAX", lowered=True)
 def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
     tmp_path: Path,
 ) -> None:
@@ -298,17 +269,6 @@ def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
         assert len(version.extension) // constants.WRITE_ID_BYTES == duplicates.CLIENTS_MAX
 
 
-@pytest.mark.threshold(
-    "kvnode.core.constants.LOGGED_NAMES_MAX",
-    "kvnode.core.constants.SETTLING_KEYS_MAX",
-    lowered=True,
-)
-@pytest.mark.threshold(
-    "kvclient._transport.unary.CONFLICTS_A_PAGE",
-    "kvnode.core.conflicts.settler._SLICE",
-    "kvnode.core.constants.LOG_HANDOFF_ENTRIES",
-    "kvnode.runtime.admin.conflicts._ENTRIES_MAX",
-)
 def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
     tmp_path: Path,
 ) -> None:
@@ -342,13 +302,6 @@ def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
         rig.stop_and_check_replicas()
 
 
-@pytest.mark.threshold(
-    "Limits.conflict_log_bytes",
-    "kvclient._routing.increments.COUNTERS_MAX",
-    "kvnode.core.constants.CHANGES_KNOWN",
-    "kvnode.core.constants.DROPPED_MAX",
-    lowered=True,
-)
 def test_a_restarted_node_catches_up_after_the_bookkeeping_of_the_others_overflowed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

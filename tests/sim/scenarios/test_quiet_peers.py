@@ -58,7 +58,6 @@ def traffic(seed, nodes):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.threshold("kvnode.core.rebalance.rebalancer._REPEAT_PEERS")
 def test_traffic_per_node_does_not_grow_with_the_cluster(seed, monkeypatch):
     monkeypatch.setattr(world, "PARTITIONS", scaled(64, soak=256))
     nodes = scaled(36, soak=200)

@@ -1,6 +1,6 @@
 """A real cluster that loses one node, gets it back, and is then compared with a model.
 
-The threshold tests (tests/cluster/thresholds, docs/internals/thresholds.md) all follow one plan:
+The threshold tests (tests/cluster/thresholds) all follow one plan:
 
     write -> kill n3 -> write more -> restart n3 -> wait for convergence -> inspect every store
 

@@ -106,7 +106,6 @@ def test_the_total_is_known_at_once_after_a_crash():
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.core.recount.RECOUNT_BATCH")
 def test_existing_records_are_counted_while_they_change():
     cluster, draw = start(max_bytes=0), random.Random(1)
     write(cluster, Put(bytes(96)), *KEYS[50:])

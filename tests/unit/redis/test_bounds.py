@@ -99,11 +99,6 @@ async def test_unread_replies_close_the_connection_that_has_been_behind_for_long
     assert [each.is_closed for each in clients] == [False, False, True, False, False]
 
 
-@pytest.mark.threshold(
-    "kvnode.redis.execution.dispatch.WAVE_READS_MAX",
-    "kvnode.redis.server.connection.WAVE_BYTES",
-    "kvnode.redis.server.connection._FIRST_WAVE_COMMANDS",
-)
 async def test_waves_shrink_while_their_replies_are_large_and_grow_again(site) -> None:
     redis, value = site.connect(), bytes(WAVE_BYTES // 16)
     await redis("SET", "large", value)
@@ -114,7 +109,6 @@ async def test_waves_shrink_while_their_replies_are_large_and_grow_again(site) -
     assert max(sizes) == WAVE_READS_MAX
 
 
-@pytest.mark.threshold("kvnode.redis.procedures.driver._SMALL_VALUE_BYTES")
 async def test_reads_fail_while_the_values_of_running_commands_fill_their_budget(site) -> None:
     redis, value = site.connect(), bytes(100_000)
     await redis("SET", "a", value)
@@ -126,7 +120,6 @@ async def test_reads_fail_while_the_values_of_running_commands_fill_their_budget
     assert site.redis._driver._free_bytes == 0
 
 
-@pytest.mark.threshold("kvnode.redis.procedures.steps.REQUESTS_PER_STEP")
 async def test_values_that_a_long_mget_has_collected_count_as_large_values(site) -> None:
     redis, keys = site.connect(), ["a"] * 300
     await redis("SET", "a", bytes(5_000))
@@ -144,7 +137,6 @@ async def large_hash(redis) -> list[bytes]:
     return fields
 
 
-@pytest.mark.threshold("kvnode.redis.protocol.reply_memory.POSTPONE_BYTES", lowered=True)
 def test_pipeline_of_large_reads_is_answered_in_order_a_few_at_a_time(monkeypatch) -> None:
     monkeypatch.setattr(reply_memory, "POSTPONE_BYTES", 4 * MIB)
 
@@ -172,7 +164,6 @@ async def test_large_reads_before_a_write_fail_beyond_client_bytes(site) -> None
     assert (count, site.redis.host.large_bytes) == (1, 0)
 
 
-@pytest.mark.threshold("kvnode.redis.protocol.reply_memory.GRANTED_BYTES")
 async def test_replies_of_all_connections_share_a_budget_that_spares_small_ones(site) -> None:
     fields = await large_hash(site.connect())
     site.redis.host.large_bytes = site.limits.clients_bytes - 4 * MIB
@@ -202,7 +193,6 @@ async def test_command_counts_towards_the_budget_while_it_waits_or_is_blocked(si
     assert budget.buffered_bytes > 400
 
 
-@pytest.mark.threshold("kvnode.redis.cluster.broker.NODE_WILDCARD_BYTES_MAX")
 async def test_patterns_are_limited_by_their_wildcards_and_compiled_over_several_turns(
     site,
 ) -> None:
@@ -219,7 +209,6 @@ async def test_patterns_are_limited_by_their_wildcards_and_compiled_over_several
     assert broker.wildcard_bytes == 0
 
 
-@pytest.mark.threshold("kvnode.redis.commands.transactions._KEPT_REPLY_BYTES")
 @pytest.mark.site(client_bytes=4 * MIB)
 async def test_exec_runs_all_commands_but_drops_the_replies_beyond_client_bytes(site) -> None:
     redis, value = site.connect(), bytes(MIB - 100)
@@ -230,7 +219,6 @@ async def test_exec_runs_all_commands_but_drops_the_replies_beyond_client_bytes(
     assert (replies[6], await redis("GET b")) == (b"OK", b"1")
 
 
-@pytest.mark.threshold("kvnode.redis.execution.dispatch.WAVE_COMMANDS_MAX")
 @pytest.mark.parametrize(
     "flood", [packed("PING") * 2_000, b"\r\n" * 50_000], ids=["commands", "empty lines"]
 )

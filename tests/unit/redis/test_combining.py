@@ -52,7 +52,6 @@ async def test_each_member_goes_to_one_of_the_pops_that_wait_together(site, size
     assert sorted([*filter(None, replies), *await client("SMEMBERS k")]) == members
 
 
-@pytest.mark.threshold("kvnode.redis.execution.combining._AMOUNT_BITS")
 async def test_large_increments_take_turns_of_their_own(site):
     amounts = [2**32 - 1, 1, 2**32]
     lines = [f"HINCRBY k f {amount}" for amount in amounts]

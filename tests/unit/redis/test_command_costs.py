@@ -194,7 +194,6 @@ def short_turns(monkeypatch) -> None:
     monkeypatch.setattr(transactions, "_TURN_S", -1)
 
 
-@pytest.mark.threshold("kvnode.redis.execution.dispatch.ARGUMENTS_MAX", lowered=True)
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_turns")
 @pytest.mark.parametrize("group", sorted({each.group for each in all_commands()}))
@@ -245,7 +244,6 @@ def test_every_command_refuses_more_arguments_than_the_limit(monkeypatch) -> Non
     on_a_node(test)
 
 
-@pytest.mark.threshold("kvnode.redis.execution.dispatch.NAMED_KEYS_MAX", lowered=True)
 def test_no_command_or_transaction_latches_more_keys_than_the_limit(monkeypatch) -> None:
     monkeypatch.setattr(dispatch, "NAMED_KEYS_MAX", 2)
 

@@ -20,10 +20,6 @@ def fresh_estimates(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold(
-    "kvnode.redis.commands.key_estimates.SAMPLE_KEYS",
-    "kvnode.redis.commands.key_estimates.TTL_SAMPLE_KEYS",
-)
 async def test_info_counts_few_keys_exactly_and_estimates_many(site):
     redis = site.connect()
     assert await redis("INFO keyspace") == b"# Keyspace\r\n"
@@ -45,7 +41,6 @@ async def test_lookups_count_as_hits_and_misses(site):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.redis.commands.diagnostics.SAMPLES_MAX")
 @pytest.mark.parametrize(
     "write",
     ["APPEND k {}", "HSET k {0:.2} {0}", "SADD k {}", "ZADD k 1 {}", "RPUSH k {}", "XADD k * f {}"],
@@ -60,9 +55,6 @@ async def test_memory_usage_is_near_the_size_of_the_values(site, write):
         assert (await redis(f"MEMORY USAGE k {options}")).code == "ERR"
 
 
-@pytest.mark.threshold(
-    "kvnode.redis.monitoring.slow_log.ENTRIES_MAX", "kvnode.redis.monitoring.slow_log._KEY_BYTES"
-)
 async def test_the_slow_log_keeps_the_latest_slow_commands_without_their_values(site, monkeypatch):
     redis = site.connect()
     monkeypatch.setattr(dispatch, "SLOW_US", 0)

@@ -206,7 +206,6 @@ async def test_readonly_readwrite_and_asking_do_not_affect_writes(site):
     assert replies == [b"OK"] * 4
 
 
-@pytest.mark.threshold("kvnode.redis.cluster.discovery.SWITCH_POLLS")
 @pytest.mark.site(cluster_of())
 async def test_a_lost_member_is_announced_once_and_a_brief_loss_is_not(site):
     redis, host = linked(site), site.redis.host

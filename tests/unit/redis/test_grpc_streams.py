@@ -50,7 +50,6 @@ def test_no_command_on_connections_servers_or_channels_counts_as_a_data_command(
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvproto.commands.COMMANDS_MAX")
 @pytest.mark.site(client_bytes=4 << 20)
 async def test_invalid_requests_are_refused_and_the_stream_stays_open(site):
     async with talking(site) as talk:
@@ -73,7 +72,6 @@ async def test_bytes_that_are_not_a_request_end_the_stream(site):
             await talk.serving
 
 
-@pytest.mark.threshold("kvproto.commands.REPLIES_BYTES_MAX", lowered=True)
 def test_replies_beyond_the_limit_are_errors_that_say_whether_a_write_ran(monkeypatch):
     monkeypatch.setattr(grpc_requests, "REPLIES_BYTES_MAX", 1_500)
 
@@ -94,7 +92,6 @@ async def test_a_client_that_closes_its_side_still_gets_its_responses(site):
         assert values(talk.responses.get_nowait()) == [1]
 
 
-@pytest.mark.threshold("kvnode.redis.server.grpc_streams.UNSENT_RESPONSES_MAX")
 async def test_the_requests_of_a_client_that_does_not_read_stay_unread(site):
     async with talking(site) as talk:
         talk.may_write.clear()
@@ -203,7 +200,6 @@ def test_a_reply_survives_its_encoding(reply, expected):
     assert (decoded, type(decoded)) == (expected, type(expected))
 
 
-@pytest.mark.threshold("kvnode.redis.server.reply_trees.DEPTH_MAX")
 def test_the_deepest_reply_can_be_parsed_and_a_deeper_one_is_refused():
     reply = CommandError("bad \udc80 text")
     for _ in range(DEPTH_MAX):

@@ -18,7 +18,6 @@ async def stored(site, key):
     return (await site.execute(Read("", key))).value
 
 
-@pytest.mark.threshold("kvnode.redis.values.stored._WINDOW")
 @pytest.mark.site(value_bytes=LIMIT)
 async def test_a_value_above_the_limit_is_stored_as_kvnode_load_stores_it(site):
     redis = site.connect()

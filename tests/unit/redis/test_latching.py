@@ -24,10 +24,6 @@ async def start(site, *commands):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold(
-    "kvnode.core.latches.requester.PART_LATCHES_MAX",
-    "kvnode.redis.execution.latch_modes.LATCHED_MEMBERS_MAX",
-)
 @pytest.mark.parametrize(
     ("running", "commands", "waits"),
     [

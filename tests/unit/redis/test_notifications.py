@@ -224,7 +224,6 @@ def test_evicted_keys_of_every_type_are_announced_once():
     on_a_node(test, replace(ALONE, keyspaces=(keyspace,)))
 
 
-@pytest.mark.threshold("kvnode.core.feed.expiries.REMEMBERED_EXPIRIES", lowered=True)
 async def test_remembered_expiries_and_those_before_the_subscription_are_dropped(site, monkeypatch):
     def expiry(key, expires_ms):
         state = GetResult(0, None, b"", 1, 0, None, expires_ms)

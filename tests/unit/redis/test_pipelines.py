@@ -46,7 +46,6 @@ async def test_commands_that_depend_on_their_neighbours_share_batches_with_those
     assert sizes == [5, 7, 1, 1]
 
 
-@pytest.mark.threshold("kvnode.redis.execution.dispatch.WAVE_STAGES_MAX")
 async def test_long_chain_of_commands_on_one_key_keeps_its_order(site) -> None:
     numbers = range(2 * WAVE_STAGES_MAX)
     commands = [each for number in numbers for each in (f"SET a {number}", "GET a")]

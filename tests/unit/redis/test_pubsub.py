@@ -189,11 +189,6 @@ async def test_only_the_node_publishes_on_sentinel_channels_and_any_user_receive
     assert await subscriber.receive() == [b"message", b"+switch-master", b"real"]
 
 
-@pytest.mark.threshold(
-    "kvnode.redis.cluster.broker.CHANNEL_BYTES_MAX",
-    "kvnode.redis.cluster.broker.MESSAGE_BYTES_MAX",
-    "kvnode.redis.cluster.broker.PATTERN_BYTES_MAX",
-)
 @pytest.mark.parametrize(
     ("words", "limit"),
     [
@@ -210,12 +205,6 @@ async def test_sizes_are_limited(site, words, limit):
     assert type(await client(*[word or b"x" * limit for word in words])) in (int, list)
 
 
-@pytest.mark.threshold(
-    "kvnode.redis.cluster.broker.CONNECTION_SUBSCRIPTIONS_MAX",
-    "kvnode.redis.cluster.broker.NODE_PATTERNS_MAX",
-    "kvnode.redis.cluster.broker.NODE_SUBSCRIPTIONS_MAX",
-    lowered=True,
-)
 @pytest.mark.parametrize(
     "limit", ["CONNECTION_SUBSCRIPTIONS_MAX", "NODE_SUBSCRIPTIONS_MAX", "NODE_PATTERNS_MAX"]
 )

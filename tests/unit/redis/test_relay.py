@@ -42,7 +42,6 @@ class FakePeer:
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.redis.cluster.relay.CROWDED_BYTES")
 @pytest.mark.parametrize("connections", [1, TOO_MANY])
 async def test_publishers_wait_for_a_slow_peer_and_lose_nothing(site, connections):
     peer, publishers = FakePeer(site), [site.connect() for _ in range(connections)]
@@ -64,7 +63,6 @@ async def test_flooding_publisher_does_not_starve_another(site):
     assert len(peer.channels) < 6
 
 
-@pytest.mark.threshold("kvnode.runtime.peers.publications.QUEUE_BYTES_MAX")
 async def test_publishers_do_not_wait_for_a_stalled_peer_whose_queue_stays_bounded(site):
     peer, publisher, relay = FakePeer(site), site.connect(), site.redis.host.relay
     await publisher("PUBLISH first m")
@@ -84,7 +82,6 @@ async def test_waiting_publisher_continues_when_the_link_is_lost(site):
     assert await publisher.receive() == 0
 
 
-@pytest.mark.threshold("kvnode.redis.cluster.relay.DELIVERIES_PER_PASS")
 async def test_long_pipeline_of_publishes_lets_the_event_loop_run(site):
     publisher, count = site.connect(), 2 * DELIVERIES_PER_PASS
     publisher.send(packed("PUBLISH a m") * count)

@@ -103,7 +103,6 @@ async def test_a_locked_script_that_has_written_cannot_be_killed_and_ends_as_unc
     assert await redis("EVAL", "return redis.call('get', KEYS[1])", 2, "a", "b") == b"1"
 
 
-@pytest.mark.threshold("Limits.script_bytes", lowered=True)
 @pytest.mark.site(script_bytes=4 << 20, **PATIENT)
 async def test_memory_and_depth_are_limited(site):
     greedy = (

@@ -72,7 +72,6 @@ async def test_errors_have_the_texts_of_redis(site):
     assert fails(await redis("EVAL_RO", INCREMENT, 1, "k"), "read-only scripts")
 
 
-@pytest.mark.threshold("kvnode.redis.lua.cache.CACHE_BYTES", lowered=True)
 def test_the_cache_keeps_the_recently_used_scripts_that_compile(monkeypatch):
     monkeypatch.setattr(cache, "CACHE_BYTES", 1_200)
 

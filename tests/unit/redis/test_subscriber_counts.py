@@ -62,7 +62,6 @@ async def test_peers_remember_a_cluster_client_until_it_has_left(site, monkeypat
     assert await redis("PUBSUB NUMSUB c") == [b"c", 2]
 
 
-@pytest.mark.threshold("kvnode.redis.commands.subscriber_counts.ORIGINS_MAX", lowered=True)
 def test_a_further_origin_replaces_the_oldest(monkeypatch):
     async def test(site):
         await with_peer(site)

@@ -64,7 +64,6 @@ async def test_exec_runs_only_if_the_watched_key_is_unchanged(site):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.redis.isolation.watching.COMPARED_MEMBERS", lowered=True)
 def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(monkeypatch):
     monkeypatch.setattr(watching, "COMPARED_MEMBERS", 2)
 

@@ -43,7 +43,6 @@ def engine(tmp_path):
     opened.close()
 
 
-@pytest.mark.threshold("kvnode.storage.keyspace_index._SEEK_RECORDS")
 def test_a_small_keyspace_is_listed_without_reading_a_large_one(engine):
     large, one = fill(engine, "large", 5_000), fill(engine, "one", 1)
     assert listing(engine, "one") == (one, 1)
@@ -73,10 +72,6 @@ def test_a_scan_across_several_gaps_ends_at_the_byte_limit(engine):
     assert pairs[-1][0] == keys[1]
 
 
-@pytest.mark.threshold("kvnode.storage.keyspace_index._MAPS_MAX", lowered=True)
-@pytest.mark.threshold(
-    "kvnode.storage.keyspace_index.BUCKETS", "kvnode.storage.keyspace_index._BUCKET_BITS"
-)
 @pytest.mark.parametrize("seed", range(12))
 def test_no_sequence_of_writes_and_partial_scans_hides_a_record(seed, monkeypatch):
     monkeypatch.setattr(keyspace_index, "_MAPS_MAX", 3)
@@ -114,7 +109,6 @@ def test_no_sequence_of_writes_and_partial_scans_hides_a_record(seed, monkeypatc
         assert found == [key for key in covered if key in found or key[8:].startswith(name + b"\0")]
 
 
-@pytest.mark.threshold("kvnode.storage.keyspace_index._DENSE_RECORDS")
 def test_a_scan_of_a_dense_range_indexes_all_its_keyspaces():
     keys = sorted(encode_key("large", b"%d" % number) for number in range(300))
     rare = encode_key("rare", b"key")

@@ -52,7 +52,6 @@ def test_a_scan_begins_again_after_a_failover(monkeypatch, scan, has_info):
     assert stored == dict.fromkeys(NAMES, NAMES)
 
 
-@pytest.mark.threshold("kvnode.cli.exports.from_redis.copying._SCANS_MAX")
 def test_an_import_fails_if_its_source_keeps_failing_over(monkeypatch):
     with pytest.raises(CommandError, match="5 times during the scan"):
         copy_from_failing_source(monkeypatch, "SCAN", failovers=99)

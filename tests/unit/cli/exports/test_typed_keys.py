@@ -87,12 +87,6 @@ def export(keyspace, separator):
     return file.getvalue()
 
 
-@pytest.mark.threshold(
-    "kvnode.cli.exports.typed_reads._LIST_PAGE_ITEMS",
-    "kvnode.cli.exports.typed_reads._PAGE_MEMBERS",
-    "kvnode.cli.exports.typed_writes._BATCH_MEMBERS",
-    lowered=True,
-)
 @pytest.mark.parametrize("separator", [None, ","])
 def test_importing_an_export_twice_gives_exactly_the_exported_keys(monkeypatch, separator):
     monkeypatch.setattr(typed_reads, "_PAGE_MEMBERS", 4)

@@ -21,9 +21,6 @@ def sizes(members):
     return [len(group) for group in groups_of(members, lambda member: (member,))]
 
 
-@pytest.mark.threshold(
-    "kvclient._calls.members.GROUP_BYTES", "kvclient._calls.members.GROUP_MEMBERS"
-)
 def test_a_group_ends_at_its_number_of_members_or_at_its_size():
     assert sizes([b"m"] * GROUP_MEMBERS) == [GROUP_MEMBERS]
     assert sizes([b"m"] * (GROUP_MEMBERS + 1)) == [GROUP_MEMBERS, 1]
@@ -46,7 +43,6 @@ def test_slices_select_the_same_items_as_in_python():
         assert [each for each in items if first <= each <= last] == items[start:stop]
 
 
-@pytest.mark.threshold("kvclient._calls.members.PAGE_MEMBERS", lowered=True)
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_member_that_keeps_its_score_is_returned_once_whatever_else_changes(
     reverse, rng, monkeypatch
@@ -78,7 +74,6 @@ def test_a_member_that_keeps_its_score_is_returned_once_whatever_else_changes(
         assert sorted(name for name, _ in returned if name in stable) == sorted(stable)
 
 
-@pytest.mark.threshold("kvclient._calls.members.WRITE_MEMBERS")
 def test_an_update_from_a_collection_is_one_command_up_to_a_limit():
     def written(members):
         return [len(group) for group in writes_of(members, lambda member: (member,))]

@@ -70,7 +70,6 @@ def seconds_to_catch_up(delay_ms, missed, shared, *, is_busy, size=1, partitions
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.core.antientropy.remote_runner._RUNNING_MAX")
 @pytest.mark.parametrize(("shared", "is_busy"), [(0, True), (8_000, False)])
 def test_a_delay_of_40_ms_at_most_doubles_the_time_to_catch_up(shared, is_busy):
     near, far = (seconds_to_catch_up(ms, 3_000, shared, is_busy=is_busy) for ms in (0, 40))

@@ -67,7 +67,6 @@ def test_a_retry_that_has_failed_cannot_succeed_later():
     assert applied.state.value is None
 
 
-@pytest.mark.threshold("kvnode.core.versions.receipts.RECEIPTS_MAX")
 def test_a_write_whose_receipt_was_dropped_is_never_applied_again():
     adds = [attempt(number, ADD, amount=1) for number in range(1, RECEIPTS_MAX + 2)]
     state = run(ABSENT, *adds).state

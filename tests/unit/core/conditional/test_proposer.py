@@ -98,7 +98,6 @@ def test_exclusive_writes_skip_prepare_after_the_first_but_reads_never_do(cluste
     assert stats(cluster).prepares == 2
 
 
-@pytest.mark.threshold("kvnode.core.conditional.proposer.BATCH_MAX")
 def test_waiting_operations_share_rounds(cluster):
     writes = [attempt(cluster, ADD, amount=1, is_exclusive=True) for _ in range(BATCH_MAX + 10)]
     cluster.send(*writes)

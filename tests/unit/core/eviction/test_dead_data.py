@@ -127,7 +127,6 @@ def test_a_renewed_key_keeps_counting():
     assert sizes(cluster) == before
 
 
-@pytest.mark.threshold("kvnode.core.replica.dead_members.TRACKED_KEYS_MAX", lowered=True)
 def test_keys_beyond_the_tracked_number_keep_counting(monkeypatch):
     monkeypatch.setattr(dead_members, "TRACKED_KEYS_MAX", 2)
     cluster = cache(evict=Evict.NONE)

@@ -110,7 +110,6 @@ def test_a_keyspace_without_eviction_counts_hits_but_loses_no_key():
 
 
 @slow
-@pytest.mark.threshold("kvnode.core.eviction.sampling.SAMPLE_KEYS", lowered=True)
 def test_samples_that_cover_few_keys_still_evict_old_ones(monkeypatch):
     monkeypatch.setattr(sampling, "SAMPLE_KEYS", 20)
     monkeypatch.setattr(sampling, "_SCAN_RECORDS", 4)
@@ -267,9 +266,6 @@ def test_held_locks_and_sequences_are_never_evicted():
 
 
 @slow
-@pytest.mark.threshold(
-    "kvnode.core.eviction.removal.DELETES_PER_STEP", "kvnode.core.eviction.sampling._SCAN_RECORDS"
-)
 def test_a_typed_key_goes_whole_and_alone_while_a_node_is_down():
     cluster = cache()
     header = Header().create(KeyType.HASH, timestamp(cluster.wall_ms), cluster.wall_ms)

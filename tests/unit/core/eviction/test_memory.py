@@ -2,8 +2,6 @@
 
 from dataclasses import replace
 
-import pytest
-
 from kvnode.core.eviction import memory
 from kvnode.core.eviction.memory import memory_shortage, reclaimable_bytes
 from kvnode.core.ring.topology import Evict
@@ -23,7 +21,6 @@ def test_a_keyspace_without_eviction_gives_up_nothing():
     assert reclaimable_bytes(cluster[1].replica.live_bytes) == shortage(cluster, 50_000) == 0
 
 
-@pytest.mark.threshold("kvnode.core.eviction.memory.CACHE_OVERSHOOT_BYTES", lowered=True)
 def test_tombstones_cause_no_further_evictions_within_the_overshoot(monkeypatch):
     cluster = cache()
     fill(cluster, range(20))

@@ -38,7 +38,6 @@ def test_300_keys_that_were_written_20_times_cause_300_changes_and_reads():
     assert 300 <= len(cluster.messages(ReplicaRead)) <= 2 * 300
 
 
-@pytest.mark.threshold("kvnode.core.journal.responder.LOOK_AHEAD_SCANS")
 @pytest.mark.parametrize("fault", ["none", "down", "wiped", "restarted"])
 def test_a_backlog_of_many_responses_delivers_each_key_once_despite_a_fault(fault, monkeypatch):
     monkeypatch.setattr(responder, "READ_BLOCKS", 8)
@@ -54,7 +53,6 @@ def test_a_backlog_of_many_responses_delivers_each_key_once_despite_a_fault(faul
     assert sorted(values(changes)) == items
 
 
-@pytest.mark.threshold("kvnode.core.journal.look_ahead.INDEXED_KEYS", lowered=True)
 def test_a_backlog_with_more_keys_than_a_look_ahead_holds_delivers_each_once(monkeypatch):
     monkeypatch.setattr(responder, "READ_BLOCKS", 8)
     monkeypatch.setattr(look_ahead, "INDEXED_KEYS", 16)

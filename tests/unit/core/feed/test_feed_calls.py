@@ -62,11 +62,6 @@ def test_caught_up_never_precedes_an_event():
     assert sorted(values(page.changes[0] for page in pages)) == items
 
 
-@pytest.mark.threshold(
-    "kvnode.core.feed.key_reads.FIRST_READS",
-    "kvnode.core.feed.key_reads.READS_MAX",
-    "kvnode.core.feed.page.RECENT_MAX",
-)
 @pytest.mark.slow
 def test_a_page_reads_each_key_from_one_quorum_in_few_batches():
     cluster = feed_cluster()

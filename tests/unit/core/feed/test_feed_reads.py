@@ -168,7 +168,6 @@ def test_a_proposal_is_delivered_only_if_paxos_decides_for_it(snapshot):
     assert {*values([*consumer.take().changes, *consumer.catch_up()])} == {(b"k", b"won")}
 
 
-@pytest.mark.threshold("kvnode.core.feed.page.DECIDED_MAX")
 def test_the_feed_comes_to_rest_although_each_paxos_read_of_a_moving_key_writes_it_back():
     cluster = feed_cluster(5)
     consumer = Consumer(cluster)

@@ -200,7 +200,6 @@ def test_a_task_can_cancel_itself():
     assert (rig.sent, rig.results, len(rig.group)) == ([], {}, 0)
 
 
-@pytest.mark.threshold("kvnode.core.local_store.TURN_PAIRS")
 def test_tasks_wait_for_the_next_turn_once_a_turn_has_scanned_enough():
     rig, turns = TaskRig(), []
     rig.spaces.apply([(Family.RECORDS, b"%05d" % number, b"") for number in range(TURN_PAIRS // 2)])

@@ -90,8 +90,6 @@ def test_parts_and_sorted_set_indexes_are_not_journaled():
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.core.replica.journal.BLOCK_ENTRIES")
-@pytest.mark.threshold("kvnode.core.journal.responder.DECODED_BYTES")
 @pytest.mark.parametrize("limit", [50, 10_000])
 def test_the_responses_for_a_shard_return_each_of_its_entries_once(limit):
     cluster, width = start(), DECODED_BYTES // BLOCK_ENTRIES
@@ -109,8 +107,6 @@ def test_the_responses_for_a_shard_return_each_of_its_entries_once(limit):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.core.journal.responder.READ_BLOCKS")
-@pytest.mark.threshold("kvnode.core.journal.trimming.TRIM_BLOCKS")
 def test_a_long_journal_is_read_and_trimmed_in_steps():
     cluster = start(feed_s=1)
     for key in [B] * READ_BLOCKS + [A]:
@@ -217,7 +213,6 @@ def test_the_expiry_of_a_streamed_copy_is_journaled(copied_after_s):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.core.journal.expiry.TIMER_BATCH")
 def test_each_expiry_is_journaled_once_across_restarts():
     cluster = start()
     names = [encode_key("default", b"c", b"%03d" % i) for i in range(TIMER_BATCH + 1)]
@@ -232,7 +227,6 @@ def test_each_expiry_is_journaled_once_across_restarts():
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.core.journal.backfill.BACKFILL_BATCH")
 def test_values_that_are_older_than_the_feed_are_journaled_when_they_expire():
     cluster = start(feed_s=0)
     names = [encode_key("default", b"%d" % i) for i in range(BACKFILL_BATCH + 1)]
@@ -291,7 +285,6 @@ def test_a_removal_is_journaled_only_ahead_of_the_expiry_scan(removed_after_s):
     assert keys(read(cluster, 1)) == [A]
 
 
-@pytest.mark.threshold("Limits.feed_bytes", lowered=True)
 def test_journals_stay_within_feed_bytes_by_losing_their_oldest_entries():
     cluster, other = start(feed_bytes=1_000), JournalFilter(head_of("other"))
     for name in ("other", "default"):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     ErrorCode,
@@ -94,7 +92,6 @@ def test_consecutive_ids_never_wrap_within_a_batch() -> None:
     assert [ops.take_id(3), ops.take_id()] == [1, 4]
 
 
-@pytest.mark.threshold("kvnode.core.quorum.routes._ROUTES_MAX", lowered=True)
 def test_route_cache_is_bounded_and_follows_the_topology(monkeypatch) -> None:
     monkeypatch.setattr("kvnode.core.quorum.routes._ROUTES_MAX", 2)
     ops = operations()

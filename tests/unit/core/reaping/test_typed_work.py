@@ -1,7 +1,5 @@
 """The tables of typed keys that wait for a sweep or a check."""
 
-import pytest
-
 from kvnode.core.reaping import typed_work
 from kvnode.core.reaping.typed_work import TypedWork
 
@@ -16,7 +14,6 @@ def test_a_check_is_postponed_by_each_request_and_does_not_hold_up_others():
     assert not work
 
 
-@pytest.mark.threshold("kvnode.core.reaping.typed_work.TYPED_KEYS_WAITING_MAX", lowered=True)
 def test_full_tables_take_no_further_keys_but_keep_a_later_cutoff(monkeypatch):
     monkeypatch.setattr(typed_work, "TYPED_KEYS_WAITING_MAX", 2)
     work = TypedWork()

@@ -70,7 +70,6 @@ def test_tombstones_traces_and_hints_go_while_a_replica_is_away(members, is_cond
     assert not leftovers(cluster, absent)
 
 
-@pytest.mark.threshold("kvnode.core.rebalance.expulsion._GROWTH")
 def test_expulsion_waits_for_the_absence_to_last_and_for_the_store_to_grow():
     cluster = in_memory()
     cluster.stop(3)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-import pytest
-
 from kvnode.core.constants import DEPARTED_MAX
 from kvnode.core.jobs.steps import Tick
 from kvnode.core.messages import Outbox
@@ -102,7 +100,6 @@ def test_member_leaves_at_once_without_a_feed() -> None:
     assert (following.by_number(4), following.departed) == (None, ())
 
 
-@pytest.mark.threshold("kvnode.core.constants.DEPARTED_MAX")
 def test_member_with_a_journal_leaves_after_five_seconds_and_its_end_is_recorded() -> None:
     earlier = tuple(JournalEnd(100 + at, 0, at) for at in range(DEPARTED_MAX))
     moving, members = mover(replace(leaving(60), departed=earlier), 4)

@@ -45,7 +45,6 @@ def sizes(topology, n=None, region="default"):
     return sorted(map(len, groups(topology, n)[region]))
 
 
-@pytest.mark.threshold("kvnode.core.ring.assignment.ownership.UNGROUPED_NODES_MAX")
 @pytest.mark.parametrize(
     ("nodes", "n", "expected"),
     [

@@ -46,7 +46,6 @@ def listed(cluster, span=EVERY, **changes):
     return [row.key for row in scan_all(cluster, span, **changes)]
 
 
-@pytest.mark.threshold("kvnode.core.constants.SLICE_TREE_CHECK")
 @pytest.mark.parametrize("what", [ScanDetail.KEYS, ScanDetail.ITEMS, ScanDetail.RECORDS])
 @pytest.mark.parametrize("limit", [300, 2_048])
 def test_equal_replicas_confirm_every_large_slice_from_their_trees(what, limit):

@@ -121,7 +121,6 @@ def test_a_busy_node_rests_between_slices_and_a_large_key_does_not_hold_up_anoth
     assert rig.scans == [A, B]
 
 
-@pytest.mark.threshold("kvnode.core.summaries.cache.SUMMARIES_MAX", lowered=True)
 @pytest.mark.parametrize(("most_bytes", "most"), [(16_000, 100), (1 << 20, 2)])
 def test_the_least_recently_used_summary_is_dropped(monkeypatch, most_bytes, most):
     monkeypatch.setattr(cache, "SUMMARIES_MAX", most)
@@ -133,7 +132,6 @@ def test_the_least_recently_used_summary_is_dropped(monkeypatch, most_bytes, mos
     assert [rig.cache.has(each, 0) for each in (A, B, C)] == [True, False, True]
 
 
-@pytest.mark.threshold("Limits.summary_bytes", lowered=True)
 def test_a_key_that_outgrows_the_memory_keeps_its_size_and_regains_its_order_when_it_shrinks():
     rig = SummaryCacheRig(8_000)
     assert rig.built(A, FIRST).total == 0

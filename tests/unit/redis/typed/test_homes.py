@@ -146,7 +146,6 @@ def test_a_bug_in_a_procedure_is_reported_at_the_home_and_uncertain_for_the_call
     assert cluster.hosts[cluster.replicas[0]].served_calls == Load()
 
 
-@pytest.mark.threshold("kvnode.redis.typed.homes.SERVED_CALLS_MAX")
 def test_a_home_that_is_unreachable_or_declines_is_skipped(cluster):
     first, second, third = cluster.replicas
     cluster.fates[first] = "unsent"

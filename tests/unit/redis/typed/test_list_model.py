@@ -82,7 +82,6 @@ def test_there_is_always_a_position_between_two_neighbours(rng, side):
     assert len(name) < 20 + 300 // 7
 
 
-@pytest.mark.threshold("kvnode.redis.state.list_memory.STRETCHES_MAX")
 def test_stretches_are_bounded_and_never_lose_a_name(rng):
     stretches, held = Stretches(), set()
     names = [list_entries.position(stamp, True, rng) for stamp in range(1, 200)]

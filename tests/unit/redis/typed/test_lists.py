@@ -297,12 +297,6 @@ async def test_a_pop_that_keeps_losing_its_items_gives_up(site, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold(
-    "kvnode.redis.commands.lists.POP_ITEMS_MAX",
-    "kvnode.redis.state.list_memory.CLAIMS_REMEMBERED_MAX",
-    "kvnode.redis.typed.lists.claims.POP_BYTES_MAX",
-    lowered=True,
-)
 def test_a_pop_takes_a_limited_number_of_items_and_bytes(monkeypatch):
     monkeypatch.setattr(lists, "POP_ITEMS_MAX", 300)
     monkeypatch.setattr(list_memory, "CLAIMS_REMEMBERED_MAX", 10)
@@ -485,7 +479,6 @@ async def test_a_pass_that_is_the_first_to_see_an_expiry_counts_no_expired_push(
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.redis.typed.lists.passes.PAGE_ITEMS", lowered=True)
 def test_the_length_stays_exact_while_passes_overlap_with_commands(monkeypatch, rng):
     monkeypatch.setattr(passes, "is_pass_due", lambda *_: True)
     monkeypatch.setattr(passes, "PAGE_ITEMS", 4)
@@ -521,7 +514,6 @@ async def test_trimming_and_removing_work_across_pages(site):
     assert await redis("LRANGE", "k", 140, 150) == kept[140:151]
 
 
-@pytest.mark.threshold("kvnode.redis.state.list_memory.LISTS_REMEMBERED_MAX", lowered=True)
 def test_a_node_remembers_a_limited_number_of_lists(monkeypatch):
     monkeypatch.setattr(list_memory, "LISTS_REMEMBERED_MAX", 3)
 

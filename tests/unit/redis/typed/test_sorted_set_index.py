@@ -2,8 +2,6 @@
 
 import dataclasses
 
-import pytest
-
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
@@ -115,7 +113,6 @@ async def test_a_key_that_has_only_a_stale_entry_leaves_no_record(site):
     assert (await stored_header(site, b"k")).sweep_due() is None
 
 
-@pytest.mark.threshold("kvnode.redis.typed.zsets.bounds.REMOVALS_PER_NARROWING")
 def test_readers_begin_behind_the_removed_members(monkeypatch):
     async def test(site):
         redis = site.connect()

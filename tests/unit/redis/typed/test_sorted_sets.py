@@ -59,9 +59,6 @@ def test_a_score_is_printed_as_redis_7_2_prints_it(text):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold(
-    "kvnode.redis.typed.zsets.layout.LABEL_BYTES", "kvnode.redis.typed.zsets.reads.CHECKED_ENTRIES"
-)
 async def test_ranks_and_ranges_are_right_among_members_with_a_long_common_prefix(site, rng):
     redis, members = site.connect(), mixed_members(rng, 3 * CHECKED_ENTRIES)
     assert await redis("ZADD", "k", *arguments_of(members)) == len(members)
@@ -116,7 +113,6 @@ async def test_conditions_decide_which_scores_change(site):
 
 
 @pytest.mark.slow
-@pytest.mark.threshold("kvnode.redis.typed.zsets.pops.POPS_AT_ONCE")
 async def test_concurrent_increments_add_up_and_concurrent_pops_share_no_member(site):
     clients = [site.connect() for _ in range(4)]
     await asyncio.gather(*[each.pipeline(*["ZINCRBY k 1 a"] * 5) for each in clients])
@@ -152,7 +148,6 @@ async def test_a_member_that_is_too_large_is_refused_before_any_write(site):
     assert await redis("EXISTS", "k") == 0
 
 
-@pytest.mark.threshold("kvnode.redis.execution.dispatch.WAVE_ARGUMENTS_PER_KEY")
 async def test_a_pipeline_of_large_adds_is_divided_so_that_it_cannot_overload_the_node(site):
     session = node_session(site.redis.host, "default")
     adds = [

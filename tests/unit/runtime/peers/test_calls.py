@@ -37,7 +37,6 @@ def frame_of(end):
     return frame
 
 
-@pytest.mark.threshold("kvnode.runtime.peers.calls.PIECE_BYTES")
 @pytest.mark.parametrize("extra", [-1, 0, 1])
 def test_a_short_call_overtakes_a_long_one_and_both_arrive_whole(rng, extra):
     ends, long = Ends(), rng.randbytes(3 * PIECE_BYTES + extra)
@@ -68,7 +67,6 @@ def test_a_response_after_the_timeout_is_ignored():
     assert ends.responses == [NO_RESPONSE]
 
 
-@pytest.mark.threshold("kvnode.runtime.peers.calls.STREAM_BYTES_MAX", lowered=True)
 def test_the_queues_of_both_ends_are_bounded(monkeypatch):
     monkeypatch.setattr(calls, "STREAM_BYTES_MAX", 2 * PIECE_BYTES)
     ends = Ends()
@@ -83,7 +81,6 @@ def test_the_queues_of_both_ends_are_bounded(monkeypatch):
         ends.callee.take(endless)
 
 
-@pytest.mark.threshold("kvnode.runtime.peers.calls.NOTICES_MAX")
 def test_equal_notices_are_sent_once_and_their_number_is_bounded():
     ends = Ends()
     for number in range(calls.NOTICES_MAX + 5):

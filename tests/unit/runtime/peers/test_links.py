@@ -246,7 +246,6 @@ def test_cancellation_at_the_moment_a_stream_breaks_stops_the_link(
     asyncio.run(ends())
 
 
-@pytest.mark.threshold("kvnode.core.settings._REMOTE_FRAME_BYTES")
 async def test_a_link_to_another_region_is_measured_and_sends_small_frames() -> None:
     async with Rig(is_remote=True) as rig:
         await rig.up()

@@ -38,7 +38,6 @@ async def next_batch(rig: Rig) -> list[Publication]:
     return decode_publications(sent)
 
 
-@pytest.mark.threshold("kvnode.runtime.peers.publications.BATCH_BYTES")
 async def test_next_batch_waits_for_the_confirmation_and_replication_does_not():
     async with current_rig() as rig:
         await rig.up()

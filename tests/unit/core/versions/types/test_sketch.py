@@ -1,7 +1,5 @@
 """The sketch CRDT, which holds some registers of a HyperLogLog."""
 
-import pytest
-
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.record import make_version
@@ -29,7 +27,6 @@ def test_the_maximum_is_taken_register_by_register(rng):
         assert sketch.maximum(left, right) == bytes(map(max, left, right))
 
 
-@pytest.mark.threshold("kvnode.core.versions.types.sketch.SPARSE_REGISTERS_MAX")
 def test_merging_is_commutative_associative_and_idempotent(rng):
     for _ in range(100):
         a, b, c = (some_state(rng) for _ in range(3))
