@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 import mmh3
 
 from kvnode.core.conditional.acceptor import KeyAcceptor
-from kvnode.core.conditional.apply import Attempt, apply_batch
+from kvnode.core.conditional.apply import AppliedBatch, Attempt, apply_batch
 from kvnode.core.conditional.failures import failure_of
 from kvnode.core.conditional.queues import Environment, KeyQueues, Reason
 from kvnode.core.conditional.quorums import plain_quorums, quorums_of
@@ -400,14 +400,14 @@ class KeyProposer:
             default_ttl_ms=1_000 * (keyspace.ttl_s or 0),
             has_feed=bool(keyspace.feed_s),
         )
-        if not applied.is_changed and not is_prepared:
-            return False  # Only a quorum can confirm that this node's ballot is still current.
+        if _needs_confirmation(applied, is_prepared=is_prepared):
+            return False
         round_.results = applied.results
         # An absence is not written back, because that could delete a member being added.
         proposal = ruling_proposal(record) if keeps_remnant else None
         is_bare = keeps_remnant and proposal is None and state.value is None
         is_own |= proposal is not None and ballot_of(proposal) == round_.ballot
-        if not applied.is_changed and (is_bare or (is_own and self._is_chosen(round_))):
+        if not applied.is_changed and (is_bare or self._is_chosen(round_, is_own=is_own)):
             round_.context = record.context
             self._finish(round_)
             return True
@@ -427,14 +427,16 @@ class KeyProposer:
                 self.queues.answer(call, failure_of(call, ErrorCode.INVALID_REQUEST, why))
         self._end_batch(round_)
 
-    def _is_chosen(self, round_: Round) -> bool:
+    def _is_chosen(self, round_: Round, *, is_own: bool) -> bool:
         """Return whether the replies to PREPARE show that the local version has been chosen.
 
-        While the partition moves they cannot, because they come from only one preference list.
+        They can show that only for a version with the round's own ballot (`is_own`). While the
+        partition moves they cannot, because they come from only one preference list.
         """
+        if not is_own or len(round_.quorums) != 1:
+            return False
         mine = metadata_of(self._replica.held(round_.key) or b"")
-        records = round_.granted.values()
-        return len(round_.quorums) == 1 and all(one and metadata_of(one) == mine for one in records)
+        return all(one and metadata_of(one) == mine for one in round_.granted.values())
 
     # ---- ACCEPT --------------------------------------------------------------------------
 
@@ -608,6 +610,15 @@ class KeyProposer:
                     declined = (*operation.declined, Declined(self._replica.number, *reason))
                     write = write._replace(operation=replace(operation, declined=declined))
                 self._restart(call.origin, (write,))
+
+
+def _needs_confirmation(applied: AppliedBatch, *, is_prepared: bool) -> bool:
+    """Return whether the round must send PREPARE before it returns a batch's results.
+
+    Only a quorum can confirm that this node's ballot is still current. A batch that changes the
+    key gets that confirmation from ACCEPT.
+    """
+    return not applied.is_changed and not is_prepared
 
 
 def _timeout_us(round_: Round) -> int:

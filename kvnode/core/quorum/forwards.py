@@ -115,7 +115,7 @@ class Forwards:
 
     def on_suspect(self, op_id: int, op: ForwardOp) -> None:
         """Send a forwarded write to another node too, because the node that has it is suspected."""
-        if type(op.request.operation) is Conditional:
+        if not op.request.operation.may_forward_twice:
             self._complete(op_id, op, op.uncertain("it is not responding"))
         elif not self._try_another(op_id, op) and not self._expects_response(op):
             self._ops.wait_for_suspects(op_id, op)
@@ -153,7 +153,7 @@ class Forwards:
     def _try_another(self, op_id: int, op: ForwardOp, *, only_replicas: bool = False) -> bool:
         """Send the write to one more healthy peer. Return False if none is left."""
         request, ops = op.request, self._ops
-        if type(request.operation) is Conditional:
+        if not request.operation.may_forward_twice:
             return False
         holders = ops.routes.of_write(request).counted
         candidates = ops.nearest_holders(request, holders)

@@ -35,6 +35,7 @@ class Conditional(Operation):
 
     feature, feature_name = FeatureLevel.CONDITIONAL_WRITES, "conditional writes"
     reveals_value = True
+    may_forward_twice = False  # One proposer could report a failure while the other succeeds.
 
     @classmethod
     def of(cls, request: ConditionalRequest) -> Conditional:

@@ -147,6 +147,10 @@ class Operation:
     has seen. The coordinator merges the responses into its own record before `apply`, so
     `requires_replica` must be set too.
     """
+    may_forward_twice: ClassVar[bool] = True
+    """Whether a node may forward the operation to a second coordinator while the first may still
+    apply it.
+    """
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
         """Return whether the coordinator must read the key from r replicas before applying the

@@ -7,20 +7,17 @@ tests/sim/bugs/histories/conditional.py has a scripted history for each, and
 
 from __future__ import annotations
 
-import inspect
-import textwrap
 from collections.abc import Sequence
 from typing import Any
 
 from kvclient._routing.conditional import ConditionalOperation, NextStep
-from kvnode.core.conditional import apply, quorums, register
+from kvnode.core.conditional import apply, proposer, quorums, register
 from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.eligibility import Eligibility
 from kvnode.core.conditional.proposer import KeyProposer
 from kvnode.core.conditional.round import Phase, Round
 from kvnode.core.messages import ReplicaWrite, Status, WriteKind
 from kvnode.core.node import Node
-from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.reaping.reap_proof import ReapProof
 from kvnode.core.replica.fences import Fences
 from kvnode.core.replica.paxos_marks import Marks, PaxosMarks
@@ -30,19 +27,9 @@ from kvnode.core.versions import paxos_note, receipts
 from kvnode.core.versions.dvvset import Vote
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import metadata_of
+from kvnode.core.writes.conditional import Conditional
 from kvproto.conditional import Verdict
 from tests.sim.bugs.planted import Place, everywhere, mutant
-
-
-def _edited(owner: type, name: str, old: str, new: str) -> list[Place]:
-    """Return the patch that replaces some text in a method, for a rule that has no function."""
-    method = inspect.unwrap(getattr(owner, name))
-    source = textwrap.dedent(inspect.getsource(method))
-    assert source.count(old) == 1, f"{name} no longer contains {old!r}: update the mutant"
-    made: dict[str, Any] = {}
-    exec(source.replace(old, new), method.__globals__, made)
-    return [(owner, name, made[name])]
-
 
 # ---- acceptors -----------------------------------------------------------------------------------
 
@@ -146,13 +133,13 @@ def _key_not_read() -> Sequence[Place]:
 @mutant("write-back", breaks="12-linearizable")
 def _no_write_back() -> Sequence[Place]:
     """A read is answered from whatever PREPARE found, although that may not have been chosen."""
-    return _edited(KeyProposer, "_decide", "is_own and self._is_chosen(round_)", "is_prepared")
+    return [(KeyProposer, "_is_chosen", lambda self, round_, is_own: True)]
 
 
 @mutant("confirm", breaks="12-linearizable")
 def _read_not_confirmed() -> Sequence[Place]:
     """A proposer that believes its ballot to be current answers a read from its own record."""
-    return _edited(KeyProposer, "_decide", "not applied.is_changed and not is_prepared", "False")
+    return everywhere(proposer._needs_confirmation, lambda applied, is_prepared: False)
 
 
 @mutant("owners", breaks="12-proposals-descend")
@@ -181,7 +168,9 @@ def _one_list_accepts() -> Sequence[Place]:
 def _read_without_accept_while_moving() -> Sequence[Place]:
     """While a key's replicas change, a read is answered from the replies to PREPARE alone."""
 
-    def broken(self: KeyProposer, round_: Round) -> bool:
+    def broken(self: KeyProposer, round_: Round, *, is_own: bool) -> bool:
+        if not is_own:
+            return False
         mine = metadata_of(self._replica.held(round_.key) or b"")
         return all(one and metadata_of(one) == mine for one in round_.granted.values())
 
@@ -249,11 +238,7 @@ def _forgotten_retry_repeated() -> Sequence[Place]:
 @mutant("once", breaks="12-wins-once")
 def _first_attempt_forwarded_twice() -> Sequence[Place]:
     """A node forwards a conditional write to a second replica when it suspects the first."""
-    is_conditional = "operation) is Conditional"
-    return [
-        *_edited(Forwards, "on_suspect", is_conditional, "operation) is None"),
-        *_edited(Forwards, "_try_another", is_conditional, "operation) is None"),
-    ]
+    return [(Conditional, "may_forward_twice", True)]
 
 
 @mutant("horizon", breaks="12-wins-once")
