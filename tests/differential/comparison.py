@@ -83,7 +83,7 @@ class Comparison:
 
     Attributes:
         compared: how many replies were equal, by command name and by whether they were errors.
-        tolerated: how often each documented difference occurred.
+        tolerated: how often a documented difference occurred, by its subject.
     """
 
     def __init__(self, stack: ExitStack, nodes: Sequence[str], redis: str) -> None:
@@ -127,7 +127,7 @@ class Comparison:
                 continue
             difference = differences.find(case._replace(history=[c for _, c in self._history]))
             assert difference, self._report(case)
-            self.tolerated[difference.quotation] += 1
+            self.tolerated[difference.subject] += 1
             if difference.effect is Effect.DATA:
                 self._flush()
                 return

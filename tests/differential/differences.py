@@ -1,8 +1,7 @@
 """The differences from Redis that the differential test tolerates.
 
-Each one quotes the `differences` of a command in the table, or else the general part of the
-compatibility page. tests/tooling/test_differential.py fails if that text no longer has the
-quotation.
+Each one names the row of docs/reference/redis.md that documents it.
+tests/tooling/test_differential.py fails if that row is missing or describes no difference.
 """
 
 from __future__ import annotations
@@ -29,10 +28,9 @@ def _has_invalid_cursor(case: Case) -> bool:
 
 
 DIFFERENCES = (
-    Difference("", f"A key has 1 to {KEY_BYTES_MAX:,} bytes", Effect.REFUSED, _has_invalid_key),
+    Difference("Sizes", Effect.REFUSED, _has_invalid_key),
     Difference(
-        "",
-        "Bytes that are not valid UTF-8 are replaced",
+        "Error texts",
         Effect.REPLY,
         lambda case: (
             case.redis.is_error
@@ -40,8 +38,7 @@ DIFFERENCES = (
         ),
     ),
     Difference(
-        "",
-        f"The key of any type but a string has at most {TYPED_KEY_BYTES_MAX:,} bytes",
+        "Sizes in other types",
         Effect.REFUSED,
         lambda case: (
             case.fails_with(b"ERR the key of a ")
@@ -49,17 +46,14 @@ DIFFERENCES = (
         ),
     ),
     Difference(
-        "",
-        "A member has at most `value_bytes` bytes",
+        "Sizes in other types",
         Effect.REFUSED,
         lambda case: (
             case.fails_with(b"ERR a member of a ")
             and max(map(len, case.command)) > Limits().value_bytes - 64
         ),
     ),
-    Difference(
-        "", "A cursor is a number below 2^53, without a sign", Effect.REFUSED, _has_invalid_cursor
-    ),
+    Difference("Cursors", Effect.REFUSED, _has_invalid_cursor),
     *(each for family in FAMILIES for each in family.differences),
 )
 

@@ -57,10 +57,13 @@ class Effect(Enum):
 
 
 class Difference(NamedTuple):
-    """A documented difference. `command` is empty if it concerns all commands."""
+    """A documented difference from Redis.
 
-    command: str
-    quotation: str
+    `subject` names its row on the compatibility page: a command, or a general subject such as
+    "Sizes".
+    """
+
+    subject: str
     effect: Effect
     applies: Callable[[Case], bool]
 

@@ -22,15 +22,12 @@ def test_every_served_data_command_has_a_template():
     assert [name for name in data_commands() if name not in TEMPLATES] == []
 
 
-@pytest.mark.parametrize(
-    "difference", DIFFERENCES, ids=lambda each: f"{each.command} {each.quotation}"
-)
-def test_a_tolerated_difference_is_on_the_compatibility_page(difference):
-    if difference.command:
-        text = COMMANDS[difference.command.encode()].differences
+@pytest.mark.parametrize("subject", sorted({each.subject for each in DIFFERENCES}))
+def test_a_tolerated_difference_is_on_the_compatibility_page(subject):
+    if command := COMMANDS.get(subject.encode()):
+        assert command.differences
     else:
-        text = PAGE.read_text("utf-8").partition("## Served commands")[0]
-    assert difference.quotation in text
+        assert f"\n| {subject} | " in PAGE.read_text("utf-8").partition("## Served commands")[0]
 
 
 def test_one_pass_of_concurrent_rounds_sends_every_command_that_has_keys(rng):

@@ -25,6 +25,10 @@ MANUAL = (Path(__file__).resolve().parents[3] / "docs/use/other-languages.md").r
 VERSIONS = ("v1", "v1alpha")
 
 
+def section(heading: str) -> str:
+    return MANUAL.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
 @pytest.fixture(scope="module")
 def channel(tmp_path_factory):
     nodes = Nodes(tmp_path_factory.mktemp("languages") / "cluster", 1)
@@ -60,14 +64,14 @@ def test_reflection_describes_every_service_that_it_lists(channel, version):
 
 @pytest.mark.parametrize("module", [kv_pb2, page_pb2, peer_pb2])
 def test_every_proto_file_names_the_go_package_of_the_manual(module):
-    (path,) = re.findall(r"`go_package` is the import path `(\S+)`", MANUAL)
+    (path,) = re.findall(r"`(\w+/[\w/]+)`", section("Generating code for Go"))
     assert module.DESCRIPTOR.GetOptions().go_package == path
 
 
 def documented_bytes(message: str) -> int:
-    """Return the default limit in the manual's row for a message."""
-    (mib,) = re.findall(rf"^\| {message} \|.*?(\d+) MiB (?:by default|\|)", MANUAL, re.MULTILINE)
-    return int(mib) << 20
+    """Return the default limit of a "request", "value" or "response" in the manual's table."""
+    limits = re.findall(r"(?m)^\|.*?(\d+) MiB (?:by default|\|)", section("Message size limits"))
+    return int(dict(zip(("request", "value", "response"), limits, strict=True))[message]) << 20
 
 
 def put_of_size(size: int) -> kv_pb2.PutRequest:
@@ -78,19 +82,19 @@ def put_of_size(size: int) -> kv_pb2.PutRequest:
 
 
 def test_a_request_above_the_documented_limit_is_refused_by_grpc(channel):
-    limit = documented_bytes("a request, or one message of a stream")
+    limit = documented_bytes("request")
     assert call(channel, "KV/Put", put_of_size(limit)).failure is not None, "the node has read it"
     refusal = call(channel, "KV/Put", put_of_size(limit + 1))
     assert (refusal.code, refusal.failure) == (grpc.StatusCode.RESOURCE_EXHAUSTED, None)
 
 
 def test_a_value_above_the_documented_limit_is_an_invalid_argument(channel):
-    limit = documented_bytes("a value in a request")
+    limit = documented_bytes("value")
     assert call(channel, "KV/Put", kv_pb2.PutRequest(key=b"k", value=bytes(limit))).acked_by
     refusal = call(channel, "KV/Put", kv_pb2.PutRequest(key=b"k", value=bytes(limit + 1)))
     assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
 
 
 def test_the_documented_response_limit_is_that_of_the_nodes():
-    assert documented_bytes("a response") == MESSAGE_BYTES_MAX
+    assert documented_bytes("response") == MESSAGE_BYTES_MAX
     assert f"`{MESSAGE_BYTES_MAX}`" in MANUAL

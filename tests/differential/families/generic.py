@@ -65,7 +65,6 @@ FAMILY = Family(
     differences=(
         Difference(
             "SELECT",
-            "The name of any keyspace can be given instead of a number",
             Effect.REPLY,
             lambda case: (
                 case.fails_with(_NOT_AN_INTEGER + b", and no keyspace") and case.redis.is_error

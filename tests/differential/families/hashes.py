@@ -45,7 +45,6 @@ FAMILY = Family(
     differences=(
         Difference(
             "HINCRBYFLOAT",
-            "The digits are those of Redis on x86-64",
             Effect.DATA,
             lambda case: case.name == b"HINCRBYFLOAT" and platform.machine() != "x86_64",
         ),

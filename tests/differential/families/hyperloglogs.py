@@ -51,7 +51,7 @@ FAMILY = Family(
     words={"elements": _elements},
     contents=("PFCOUNT key",),
     differences=(
-        Difference("PFADD", "not always in the same bytes", Effect.REPLY, _has_the_same_registers),
-        Difference("PFADD", "only GET can read a HyperLogLog", Effect.DATA, _uses_one_as_a_string),
+        Difference("PFADD", Effect.REPLY, _has_the_same_registers),
+        Difference("PFADD", Effect.DATA, _uses_one_as_a_string),
     ),
 )

@@ -49,7 +49,6 @@ FAMILY = Family(
     differences=(
         Difference(
             "LPUSH",
-            f"An item must be {CLAIM_BYTES} bytes smaller than `value_bytes`",
             Effect.REFUSED,
             lambda case: (
                 case.fails_with(b"ERR an item of a list must be")

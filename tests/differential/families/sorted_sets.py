@@ -146,7 +146,5 @@ FAMILY = Family(
     probes=dict.fromkeys((*_BY_MEMBER, "ZRANDMEMBER"), "ZRANGE 0 -1 WITHSCORES"),
     # The ranks are not damaged either, because Redis 7.0 has another arity for them.
     undamaged=("BZPOPMIN", "BZPOPMAX", "BZMPOP", "ZRANK", "ZREVRANK"),
-    differences=(
-        Difference("ZRANGEBYLEX", "If the scores differ", Effect.DATA, _has_mixed_scores),
-    ),
+    differences=(Difference("ZRANGEBYLEX", Effect.DATA, _has_mixed_scores),),
 )

@@ -69,7 +69,6 @@ FAMILY = Family(
     differences=(
         Difference(
             "MSETNX",
-            "More than one key is refused",
             Effect.REFUSED,
             lambda case: (
                 len({*case.command[1::2]}) > 1 and case.fails_with(b"ERR MSETNX takes only")
@@ -77,25 +76,13 @@ FAMILY = Family(
         ),
         Difference(
             "SETRANGE",
-            "The result can have at most `client_bytes` bytes",
             Effect.REFUSED,
             lambda case: case.fails_with(b"ERR string exceeds") and int(case.command[2]) > 1 << 27,
         ),
-        Difference(
-            "INCR",
-            "Values such as `+1` and `007` count as integers",
-            Effect.DATA,
-            _is_lenient_increment,
-        ),
-        Difference(
-            "INCR",
-            "concurrent increments can fail too if they are pipelined",
-            Effect.DATA,
-            _is_beside_an_overflow,
-        ),
+        Difference("INCR", Effect.DATA, _is_lenient_increment),
+        Difference("INCR", Effect.DATA, _is_beside_an_overflow),
         Difference(
             "INCRBYFLOAT",
-            "The digits are those of Redis on x86-64",
             Effect.DATA,
             lambda case: case.name == b"INCRBYFLOAT" and platform.machine() != "x86_64",
         ),

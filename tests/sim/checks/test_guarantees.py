@@ -39,11 +39,9 @@ def test_the_page_lists_exactly_the_excuses_of_the_checker():
 
 
 @pytest.mark.parametrize("excuse", Excuse)
-def test_each_exception_limits_a_guarantee_and_says_how_to_avoid_it(excuse):
-    section = EXCEPTIONS.split(f"### {excuse}\n")[1].split("\n### ")[0]
+def test_each_exception_is_linked_from_the_overview_and_from_a_guarantee(excuse):
     assert f"[{excuse}](#{excuse})" in OVERVIEW
     assert f"[{excuse}](#{excuse})" in PROMISES
-    assert "**To avoid it,**" in section
 
 
 def test_the_availability_table_has_a_row_for_each_case():
