@@ -39,6 +39,7 @@ from kvnode.core.feed_calls import ChangesAbandoned, ClientChanges
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
+from kvnode.core.jobs.request_tags import job_of_request
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.steps import Tick
 from kvnode.core.journal.responder import JournalResponder
@@ -91,7 +92,7 @@ from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.space import REPORT_INTERVAL_US, Space
-from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK, job_of_request
+from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan.coordinator import ScanCoordinator
 from kvnode.core.scan.slices import SliceReader

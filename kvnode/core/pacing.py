@@ -8,7 +8,7 @@ settings, background work takes at most a quarter of the time, and no pause exce
 from __future__ import annotations
 
 from kvnode.core.constants import PAGE_REST_TIMES, PAGE_REST_US, REST_TIMES, REST_US_MAX
-from kvnode.core.messages import Instant
+from kvnode.core.instants import Instant
 
 
 def rests_until(

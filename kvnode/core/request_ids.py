@@ -1,12 +1,11 @@
-"""Ids for the requests and scans that a node starts on its own initiative.
+"""Ids for the requests that a node starts on its own initiative.
 
     12 bits: tag | 52 bits: sequence number
 
-The tag names the sending job, so that a peer that fails while it handles the request can attribute
-the failure to the same job. All jobs
-share one sequence, which starts at a position derived from the process's random actor id. The start
-is random because a peer with a slow disk may still respond to this node's previous process, and
-such a response must match no current request.
+The tag names the sending job (kvnode.core.jobs.request_tags). All jobs share one sequence, which
+starts at a position derived from the process's random actor id. The start is random because a peer
+with a slow disk may still respond to this node's previous process, and such a response must match
+no current request.
 
 Client operations have ids of their own (kvnode.core.quorum.operations). Every release treats an id
 above `OPERATION_ID_MAX` as background work, so one of a tag's top two bits must be set.
@@ -14,37 +13,12 @@ above `OPERATION_ID_MAX` as background work, so one of a tag's top two bits must
 
 from __future__ import annotations
 
-from kvnode.core.jobs.failures import JobName
-
 _SEQUENCE_BITS = 52
 _SEQUENCE_MASK = (1 << _SEQUENCE_BITS) - 1
 TAG_MASK = (1 << 64) - 1 - _SEQUENCE_MASK
 _CLIENT_SCANS = 0b0101
-_LABELS = {
-    JobName.SETTLING: 0b0111,
-    JobName.HANDOFF: 0b1000,
-    JobName.ANTI_ENTROPY: 0b1010,
-    JobName.SCRUBBING: 0b1101,
-}
-"""The top four bits of each job's ids, which are part of the wire format. A job without a label
-counts as anti-entropy.
-"""
-_JOBS = {label: job for job, label in _LABELS.items()} | {0b1111: JobName.SCRUBBING}
-"""The job for each label. Releases up to 0.2.0 also send 0b1111, when they resolve differing
-payloads for one version.
-"""
 CLIENT_SCAN_TAG = _CLIENT_SCANS << 60
 """The tag of the peer requests that serve a client's scan or a call of the change feed."""
-
-
-def job_tag(job: JobName | None) -> int:
-    """Return the top 12 bits of the ids of a job's requests. The other bits are zero."""
-    return _LABELS.get(job or JobName.ANTI_ENTROPY, _LABELS[JobName.ANTI_ENTROPY]) << 60
-
-
-def job_of_request(request_id: int) -> JobName:
-    """Return the job that sent a background read or write, on this node or on a peer."""
-    return _JOBS.get(label_of(request_id), JobName.ANTI_ENTROPY)
 
 
 def label_of(request_id: int) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from kvnode.core.messages import Instant
+from kvnode.core.instants import Instant
 
 _NOTCH_BITS = 12
 _NEAR_US = 1 << 16

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from kvnode.core.jobs.request_tags import job_tag
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.steps import Fetch, Sleep, Steps, Together, Wait
 from kvnode.core.jobs.window import Window
@@ -15,7 +16,6 @@ from kvnode.core.latches.table import EXCLUSIVE
 from kvnode.core.messages import ClientGet, ClientWrite, Failure, Instant, PutResult
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.replica import Replica, UnreadableRecord
-from kvnode.core.request_ids import job_tag
 from kvnode.core.ring.quorums import Scope, complete_r
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Consistency, Keyspace

@@ -1,1 +1,1 @@
-"""Background services: their interface, their registry, and the handling of their exceptions."""
+"""Runs background work as tasks, and handles its exceptions."""

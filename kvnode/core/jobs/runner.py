@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeVar, assert_never
 
 from kvnode.core.batch import StoreError
 from kvnode.core.jobs.failures import JobFailed, JobName
+from kvnode.core.jobs.request_tags import job_tag
 from kvnode.core.jobs.steps import (
     NEVER,
     Ask,
@@ -34,7 +35,7 @@ from kvnode.core.jobs.steps import (
 )
 from kvnode.core.local_store import LocalStore
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Resume
-from kvnode.core.request_ids import RequestIdAllocator, job_tag
+from kvnode.core.request_ids import RequestIdAllocator
 
 _DISK_POLL_US = 1_000_000
 """How often the runner checks whether a full disk has space again."""

@@ -2,9 +2,8 @@
 
 Every handler of a service runs through `Supervisor.run`. So does the work that this node does on
 behalf of a peer's job, such as storing a repair. An exception, also in a task, is raised as
-`JobFailed`. The
-current iteration of the node's main loop is then abandoned: none of its writes or messages take
-effect, and the node's in-memory state must not be used again.
+`JobFailed`. The current turn is then abandoned: none of its writes or messages take effect, and the
+node's in-memory state must not be used again.
 
 A pause always begins when the process starts, so a paused job has nothing in flight. The job's
 services receive no events, and peers' requests to those services are refused. When the job resumes,

@@ -136,15 +136,9 @@ class WriteCoordinator:
     def _apply(self, origin: int, write: ClientWrite, route: WriteRoute) -> AppliedWrite | None:
         """Apply a write to this replica. Return None if it was refused, forwarded or postponed."""
         replica, operation = self._replica, write.operation
-        if operation.feature is not None and self._refuse_unsupported(origin, write):
+        if operation.feature is not None and self._diverts(origin, write):
             return None
-        if write.keyspace.max_bytes and (operation.requires_read or type(operation) is Conditional):
-            self._ops.usage.on_use(origin, write.key, write.keyspace)
-        if type(operation) is Conditional:
-            self._find_proposer(origin, write, operation)
-        elif type(operation) is Increment and (first := self._preferred(write, operation)):
-            self.forwards.forward(origin, write, first, is_optional=True)
-        elif not route.is_holder:
+        if not route.is_holder:
             self._forward(origin, write, route, _NO_REPLICA)
         elif not replica.has_fetched(write.key) or (
             write.remote and operation.requires_read and not replica.has_fetched_reaped(write.key)
@@ -172,6 +166,23 @@ class WriteCoordinator:
             else:
                 return applied
         return None
+
+    def _diverts(self, origin: int, write: ClientWrite) -> bool:
+        """Apply the rules for operations other than puts and deletes. Return True if the write was
+        refused, or passed to a proposer or to another coordinator.
+        """
+        operation = write.operation
+        if self._refuse_unsupported(origin, write):
+            return True
+        if write.keyspace.max_bytes and (operation.requires_read or type(operation) is Conditional):
+            self._ops.usage.on_use(origin, write.key, write.keyspace)
+        if type(operation) is Conditional:
+            self._find_proposer(origin, write, operation)
+            return True
+        if type(operation) is Increment and (first := self._preferred(write, operation)):
+            self.forwards.forward(origin, write, first, is_optional=True)
+            return True
+        return False
 
     def _preferred(self, write: ClientWrite, increment: Increment) -> NodeNumber | None:
         """Return the other node that should coordinate an increment, if there is one."""

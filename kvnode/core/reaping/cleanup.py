@@ -30,6 +30,7 @@ from kvnode.core.background_messages import RootsRequest, RootsResponse
 from kvnode.core.batch import Family
 from kvnode.core.features import FeatureLevel
 from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.request_tags import job_tag
 from kvnode.core.jobs.runner import Runner
 from kvnode.core.jobs.service import Service
 from kvnode.core.jobs.steps import (
@@ -55,7 +56,6 @@ from kvnode.core.messages import (
 from kvnode.core.reaping.typed_work import TypedWork
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import CLEANUP, due_at, due_time, key_at, queued
-from kvnode.core.request_ids import job_tag
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record, with_versions, without_version
 from kvnode.core.versions.merge import sync

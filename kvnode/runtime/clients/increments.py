@@ -140,12 +140,11 @@ def _combined(
         if (other := waiter.write.moment) != moment:  # The later time counts, and 0 is the latest.
             at_ms = moment.at_ms and other.at_ms and max(moment.at_ms, other.at_ms)
             moment = Moment(at_ms, moment.is_admitted or other.is_admitted)
-    _, key, keyspace, _, deadline_us, seen, _, _, _, _, scope, _ = last.write
     increment = Increment(pending.value, expires_ms, prefers_first_replica=True)
-    write = _new(ClientWrite, (
-        op_id, key, keyspace, w, deadline_us, seen, pending.write_id, timestamp, increment, None,
-        scope, moment,
-    ))  # fmt: skip
+    write = last.write._replace(
+        id=op_id, w=w, write_id=pending.write_id, timestamp=timestamp, operation=increment,
+        remote=None, moment=moment,
+    )  # fmt: skip
     return write, last.requester.caller
 
 

@@ -23,6 +23,7 @@ from kvnode.core.eviction.evictor import Evictor
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.request_tags import job_of_request
 from kvnode.core.jobs.steps import Sleep
 from kvnode.core.journal.expiry import ExpiryScan
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
@@ -32,7 +33,6 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
-from kvnode.core.request_ids import job_of_request
 from kvnode.core.summaries.cache import SummaryCache
 from tests.support.processes.lowered_node import replace_constants
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.request_tags import job_of_request, job_tag
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.request_ids import TAG_MASK, RequestIdAllocator, job_of_request, job_tag
+from kvnode.core.request_ids import TAG_MASK, RequestIdAllocator
 
 TAG = job_tag(JobName.SETTLING)
 

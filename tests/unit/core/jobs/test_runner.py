@@ -7,11 +7,11 @@ import pytest
 from kvnode.core.background_messages import RootsRequest, RootsResponse
 from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobFailed, JobName
+from kvnode.core.jobs.request_tags import job_of_request
 from kvnode.core.jobs.steps import Ask, Fetch, Sleep, Together, Until, Wait, for_each_record
 from kvnode.core.jobs.window import Window
 from kvnode.core.local_store import TURN_PAIRS
 from kvnode.core.messages import Resume
-from kvnode.core.request_ids import job_of_request
 from kvnode.storage.port import StorageDamaged
 from tests.support.core.services import TaskRig
 from tests.unit.core.builders import NOW, SECOND_US

@@ -18,6 +18,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.jobs.failures import JobFailed, JobFailure, JobName
+from kvnode.core.jobs.request_tags import job_tag
 from kvnode.core.messages import (
     PeerDown,
     PeerRequests,
@@ -29,7 +30,6 @@ from kvnode.core.messages import (
 )
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
-from kvnode.core.request_ids import job_tag
 from kvnode.core.ring.member_status import MemberStatus
 from tests.support.core.single_node import single_node
 from tests.support.processes.buggy_node import COMPONENTS, PlantedBug
