@@ -234,9 +234,15 @@ class Cluster:
     def step(self) -> None:
         """Let the oldest waiting task continue or, if there is none, deliver the oldest message."""
         if self.resumes and not self.holds_tasks:
-            self.turn(*self.resumes.popleft())
-            return
-        envelope = self.network.popleft()
+            # As on a real node, a node's messages to itself arrive before its tasks continue.
+            number = self.resumes[0][0]
+            own = (each for each in self.network if each.sender == each.receiver == number)
+            if (envelope := next(own, None)) is None:
+                self.turn(*self.resumes.popleft())
+                return
+            self.network.remove(envelope)
+        else:
+            envelope = self.network.popleft()
         if self._holds(*envelope):
             self.held.append(envelope)
         elif self._is_linked(envelope.sender, envelope.receiver) and not self.drops(*envelope):

@@ -15,6 +15,8 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.batch import Family
 from kvnode.core.constants import SERVED_US
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.request_tags import job_tag
 from kvnode.core.keys import partition_of_key
 from kvnode.core.messages import (
     ClientWrite,
@@ -45,7 +47,6 @@ from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
 from tests.support.core.host import Host
-from tests.support.core.services import TAG
 from tests.support.core.single_node import ME, SESSION, clock, ops, single_node, writes
 from tests.unit.core.builders import (
     KEY,
@@ -351,7 +352,7 @@ def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
     held = encode(KEY, record(version("b1")))
     refused = PeerReplies(2, [ReplicaWriteReply(number, Status.ABSTAINED, Encoded(b""))])
     reported = PeerReplies(2, (), [ReplicaReadReply(number, Status.DONE, Encoded(b""), False)])
-    for event in (ack(2, number, held), refused, reported, ack(2, TAG | 1)):
+    for event in (ack(2, number, held), refused, reported, ack(2, job_tag(JobName.HANDOFF))):
         assert host.node.apply_acks(event, NOW, WALL_MS) is None
     assert host.node.coordinator.in_flight == 1
 
@@ -409,7 +410,7 @@ def test_node_counts_as_serving_for_one_second_after_a_client_request(event: Eve
 
 def test_background_traffic_does_not_count_as_serving() -> None:
     host = single_node()
-    handed = replica_write(record(version("b1")), "b1")._replace(id=TAG | 1)
+    handed = replica_write(record(version("b1")), "b1")._replace(id=job_tag(JobName.HANDOFF))
     host.turn(PeerUp(2), PeerRequests(2, writes=[handed]), SyncedUpTo(1))
     assert not host.node.is_serving(NOW)
 

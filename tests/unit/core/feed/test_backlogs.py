@@ -138,10 +138,11 @@ def test_a_member_that_skips_nothing_and_reports_no_time_is_read_with_the_others
     monkeypatch.setattr(responder, "READ_BLOCKS", 8)
     cluster, select = feed_cluster(), responder.JournalResponder._select
 
-    def as_released(it, read, ahead):
+    def as_released(it, request, response, page, ahead):
         if it is not cluster[2].node.journal_responder:
-            return select(it, read, ahead)
-        return select(it, read, replace(ahead, latest={}))._replace(reached_time=0)
+            return select(it, request, response, page, ahead)
+        unaware = replace(ahead, latest={})
+        return select(it, request, response, page, unaware)._replace(reached_time=0)
 
     monkeypatch.setattr(responder.JournalResponder, "_select", as_released)
     consumer = Consumer(cluster, limit=3)

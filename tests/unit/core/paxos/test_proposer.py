@@ -172,7 +172,7 @@ def test_plan_stays_valid_across_rebalancing_steps_but_not_across_other_changes(
     cluster.advance(1)
     member = cluster[1].node
     member.proposer.propose(replace(member.topology, epoch=3))  # a rebalancing step
-    member.node.runner.wake()
+    member.runner.wake()
     cluster.advance(1)
     assert member.topology.epoch == 3
     planned = propose(cluster, 1, b"one", CARTS, epoch=2)
