@@ -19,6 +19,7 @@ from kvclient._calls.validation import require_several
 from kvclient._routing.operation import ConnectionState
 from kvclient._routing.outages import QuorumLost, is_lasting
 from kvclient._routing.retry import WAS_CLOSED
+from kvclient._transport.call_methods import COMMAND_ERRORS
 from kvclient._transport.topology_change import format_replies, with_node_ids
 from kvclient.bounds import Bounds
 from kvclient.errors import InvalidRequest, KVError, Reply, Uncertain
@@ -53,18 +54,6 @@ _IDEMPOTENT = frozenset(
 _IDEMPOTENT_WITHOUT_OPTIONS = frozenset(b"EXPIRE EXPIREAT PEXPIRE PEXPIREAT SET".split())
 _ZADD_OPTIONS = frozenset(b"CH GT INCR LT NX XX".split())
 
-_ERRORS: dict[pb.ErrorCode.ValueType, type[KVError]] = {
-    pb.INVALID_REQUEST: InvalidRequest,
-    pb.UNKNOWN_KEYSPACE: errors.UnknownKeyspace,
-    pb.UNAVAILABLE: errors.Unavailable,
-    pb.STALE_EPOCH: errors.Unavailable,
-    pb.TIMEOUT: errors.Timeout,
-    pb.OVERLOADED: errors.Overloaded,
-    pb.STORAGE_FULL: errors.StorageFull,
-    pb.CORRUPT_DATA: errors.CorruptData,
-    pb.UNAUTHENTICATED: errors.Unauthenticated,
-    pb.PERMISSION_DENIED: errors.PermissionDenied,
-}
 _TRANSIENT = (errors.Unavailable, errors.Timeout, errors.Overloaded, Uncertain)
 """The errors that may not occur a moment later."""
 _LOCAL = (errors.StorageFull, errors.CorruptData)
@@ -221,10 +210,8 @@ class Pipeline:
             return [(read_error if x else Uncertain)(str(ended)) for x in self._is_read], False
         except StreamEnded as ended:
             return [_unsent_error(address, ended) for _ in self._is_read], False
-        if response.HasField("failure"):
-            failure = response.failure
-            kind = _ERRORS.get(failure.code, errors.Unavailable)
-            return [kind(failure.message) for _ in self._is_read], True
+        if isinstance(response, KVError):
+            return [response for _ in self._is_read], True
         results = [_decoded(each) for each in response.replies]
         for place, result in enumerate(results):
             if isinstance(result, Uncertain) and self._is_read[place]:
@@ -292,7 +279,7 @@ def _error_of(error: pb.CommandError) -> KVError:
         return Uncertain(error.message)
     has_own_code = error.cause == pb.INVALID_REQUEST and error.code != "ERR"
     text = f"{error.code} {error.message}" if has_own_code else error.message
-    return _ERRORS.get(error.cause, Uncertain)(text)
+    return COMMAND_ERRORS.get(error.cause, Uncertain)(text)
 
 
 def seconds_of_pttl(reply: int) -> float | None:

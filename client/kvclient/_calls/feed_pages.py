@@ -100,7 +100,7 @@ async def fetch_changes(
         sent.wait_ms = max(0, round(1_000 * (left_s - work_s)))
         sent.timeout_ms = time_left_ms(min(left_s, work_s))
         try:
-            return await cluster.feeds.stream_to(address).fetch(sent)
+            return await cluster.feeds.stream_to(address).call(sent)
         except StreamEnded as ended:
             if ended.status.code is Code.UNIMPLEMENTED:
                 return InvalidRequest(f"the change feed needs kvnode 0.4.0; upgrade {address}")

@@ -83,7 +83,7 @@ async def page_of(
         if shunned is not None and address != addresses[0]:
             shunned.add(addresses[0])
         request.timeout_ms = time_left_ms(left_s)
-        answer = cluster.pages.stream_to(address).fetch(request)
+        answer = cluster.pages.stream_to(address).call(request)
         return _in_token_range(answer) if request.first_token else answer
 
     def give_up(refusal: str, waited_s: float) -> None:

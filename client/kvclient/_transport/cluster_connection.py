@@ -27,10 +27,10 @@ from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions, own_regi
 from kvclient._routing.router import Member, Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.auth_check import Rejection
-from kvclient._transport.command_streams import CommandStreams
+from kvclient._transport.call_methods import COMMANDS, FEEDS, SCANS
+from kvclient._transport.call_streams import CallStreams
 from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient._transport.node_stream import NodeStream
-from kvclient._transport.page_streams import FEEDS, SCANS, PageStreams
 from kvclient._transport.region_monitor import RegionMonitor
 from kvclient._transport.topology_codec import status_of, topology_of
 from kvclient._transport.unary import Request, SeedInfo, UnaryCaller, first_answer
@@ -79,9 +79,10 @@ class ClusterConnection:
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, NodeStream] = {}
         self.tls = tls
-        self.unary, self.pages = UnaryCaller(tls), PageStreams(SCANS, tls)
-        self.feeds = PageStreams(FEEDS, tls)
-        self.commands = CommandStreams(tls)
+        self.unary = UnaryCaller(tls)
+        self.pages = CallStreams(SCANS, tls)
+        self.feeds = CallStreams(FEEDS, tls)
+        self.commands = CallStreams(COMMANDS, tls)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._rediscovery: asyncio.TimerHandle | None = None
@@ -503,10 +504,9 @@ class ClusterConnection:
         """Stop, and wait until all streams and tasks have ended. Idempotent."""
         self.stop()  # Stop before the first await, at which the caller may be cancelled.
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        closing = (self.pages.close(), *(stream.close() for stream in self._streams.values()))
-        await asyncio.gather(
-            *closing, self.feeds.close(), self.commands.close(), return_exceptions=True
-        )
+        closing = [stream.close() for stream in self._streams.values()]
+        closing += self.pages.close(), self.feeds.close(), self.commands.close()
+        await asyncio.gather(*closing, return_exceptions=True)
 
     def _set_alarm(self, when: float) -> None:
         if self.is_closed:

@@ -1,0 +1,229 @@
+"""Long-lived streams that carry concurrent calls, one for each method and node that is used.
+
+Scans, the change feed and data commands all use them (kvclient._transport.call_methods). Calls that
+start in the same pass of the event loop share one write to the socket, so that the node can handle
+them in one turn.
+
+Invariants:
+- The calls on one stream do not wait for one another.
+- When a stream ends, all its outstanding calls fail: with `Unanswered` if the node may have
+  received the request, and otherwise with a plain `StreamEnded`.
+- A call that is cancelled or times out is never sent afterwards. If it has been sent, it is
+  cancelled at the node, provided that its method has a cancellation.
+- A node whose stream has failed counts as failing until a new stream to it is ready.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Generic
+
+from kvclient._transport.call_methods import Method, ResponseT
+from kvclient.errors import InvalidRequest, KVError
+from kvproto import kv_pb2 as pb
+from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.status import Code, Status, StreamEnded, Unanswered
+from kvproto.stream import ClientEnd, dial
+from kvproto.tls import TLS
+
+_QUIET_S = 2.0
+"""Seconds without incoming data after which the node is pinged. If it stays silent for another half
+of this time, the stream is closed.
+"""
+_PROBE_S = 1.0
+"""The least time between two attempts to reconnect to a failing node in the background."""
+_NODE_CLOSED = Status(Code.UNAVAILABLE, "the node closed the stream")
+_TIMED_OUT = Status(Code.DEADLINE_EXCEEDED, "timed out waiting for a response")
+
+
+class CallStreams(Generic[ResponseT]):
+    """One client's streams of one method. Use it only in the client's event loop."""
+
+    def __init__(self, method: Method[ResponseT], tls: TLS | None) -> None:
+        self._method, self._tls = method, tls
+        self._latest: dict[str, CallStream[ResponseT]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        """The tasks of the open streams, including replaced ones that still await responses."""
+        self._is_stopped = False
+        self.cluster_id = b""
+
+    def stream_to(self, address: str) -> CallStream[ResponseT]:
+        """Return the stream to a node, and open a new one if there is none that takes calls."""
+        stream = self._latest.get(address)
+        if stream is None or stream.is_over:
+            stream = self._latest[address] = CallStream(
+                self._method, address, self._tls, self.cluster_id, is_retry=stream is not None
+            )
+            self._tasks.add(stream.task)
+            stream.task.add_done_callback(self._tasks.discard)
+        return stream
+
+    def is_failing(self, address: str) -> bool:
+        """Return whether other nodes should be preferred, and if so reconnect now and then."""
+        if (stream := self._latest.get(address)) is None:
+            return False
+        is_due = asyncio.get_running_loop().time() > stream.opened_at + _PROBE_S
+        if stream.is_over and is_due and not self._is_stopped:
+            stream = self.stream_to(address)
+        return stream.is_over or (stream.is_retry and not stream.is_ready)
+
+    def stop(self) -> None:
+        """Cancel all streams without waiting."""
+        self._is_stopped = True
+        for task in self._tasks:
+            task.cancel()
+
+    async def close(self) -> None:
+        """Cancel all streams, and wait for them to end."""
+        self.stop()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+class CallStream(Generic[ResponseT]):
+    """The stream of one method to one node."""
+
+    def __init__(
+        self,
+        method: Method[ResponseT],
+        address: str,
+        tls: TLS | None,
+        cluster_id: bytes,
+        *,
+        is_retry: bool,
+    ) -> None:
+        self._method, self._tls, self._cluster_id = method, tls, cluster_id
+        self._loop = asyncio.get_running_loop()
+        self.is_retry, self.opened_at = is_retry, self._loop.time()
+        self.is_ready = False
+        """Whether the stream is connected, and the node has answered any greeting."""
+        self._is_leaving = False
+        """Whether the node has asked the client to close the stream once it has its responses."""
+        self._waiting: dict[int, asyncio.Future[ResponseT | KVError]] = {}
+        self._unsent: dict[int, bytes] = {}
+        self._has_unsent = asyncio.Event()
+        self._last_id = 0
+        self._why = Status(Code.CANCELLED, "the client was closed")
+        """The status with which the outstanding calls fail when the stream has ended."""
+        self.task = asyncio.create_task(self._run(address), name=f"kvclient {address}{method.path}")
+        self.task.add_done_callback(self._fail_all)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the stream takes no further calls."""
+        return self._is_leaving or self.task.done()
+
+    def call(
+        self,
+        request: pb.ListRequest | pb.ChangesRequest | pb.CommandsRequest,
+        deadline: float | None = None,
+    ) -> asyncio.Future[ResponseT | KVError]:
+        """Queue a request, and return a future for its response or for the error that refuses it.
+
+        The future raises StreamEnded if the stream ends or the deadline passes first, or if the
+        method's `error_of` returns one. Cancelling the future cancels the call.
+
+        Args:
+            request: The request, whose id this method sets.
+            deadline: A time of the event loop, or None if the caller enforces its own timeout.
+        """
+        self._last_id = number = request.id = self._last_id + 1
+        data = request.SerializeToString()
+        answer: asyncio.Future[ResponseT | KVError] = self._loop.create_future()
+        if len(data) > MESSAGE_BYTES_MAX:
+            text = f"a request of {len(data):,} bytes is too large to send"
+            answer.set_result(InvalidRequest(text))
+            return answer
+        self._waiting[number], self._unsent[number] = answer, data
+        self._has_unsent.set()
+        timer = None
+        if deadline is not None:
+            timer = self._loop.call_at(deadline, self._fail, number, _TIMED_OUT)
+        answer.add_done_callback(partial(self._on_call_ended, number, timer))
+        return answer
+
+    def _on_call_ended(self, number: int, timer: asyncio.TimerHandle | None, _: object) -> None:
+        if timer is not None:
+            timer.cancel()
+        if self._waiting.pop(number, None) is not None:
+            was_sent = self._unsent.pop(number, None) is None
+            if was_sent and self._method.cancellation:
+                self._unsent[number] = self._method.cancellation(number)
+                self._has_unsent.set()
+        if self._is_leaving and not self._waiting:
+            self.task.cancel()
+
+    def _fail(self, number: int, status: Status) -> None:
+        if (answer := self._waiting.get(number)) is None or answer.done():
+            return
+        if self._unsent.pop(number, None) is None:
+            answer.set_exception(Unanswered(*status))
+        else:
+            del self._waiting[number]
+            answer.set_exception(StreamEnded(*status))
+
+    def _fail_all(self, _: object) -> None:
+        for number in list(self._waiting):
+            self._fail(number, self._why)
+
+    def _on_response(self, data: bytes) -> None:
+        response = self._method.parse(data)
+        if _is_closing(response):
+            self._is_leaving = True
+            if not self._waiting:
+                self.task.cancel()
+        elif (answer := self._waiting.pop(response.id, None)) is not None and not answer.done():
+            if not response.HasField("failure"):
+                answer.set_result(response)
+            elif isinstance(error := self._method.error_of(response.failure), KVError):
+                answer.set_result(error)
+            else:
+                answer.set_exception(error)
+
+    async def _run(self, address: str) -> None:
+        """Connect, and read responses until the stream ends."""
+        try:
+            stream = await dial(
+                address, self._method.path, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls
+            )
+            try:
+                if self._method.greeting:
+                    await self._greet(stream, self._method.greeting(self._cluster_id))
+                self.is_ready = True
+                writer = asyncio.create_task(self._write(stream))
+                try:
+                    await stream.read_each(self._on_response)
+                finally:
+                    writer.cancel()
+            finally:
+                stream.cancel()
+            self._why = _NODE_CLOSED
+        except StreamEnded as ended:
+            self._why = ended.status
+
+    async def _greet(self, stream: ClientEnd, greeting: bytes) -> None:
+        """Wait until the node has answered the greeting, or raise StreamEnded."""
+        await stream.write(greeting)
+        if (data := await stream.read()) is None:
+            raise StreamEnded(*_NODE_CLOSED)
+        response = self._method.parse(data)
+        if _is_closing(response):
+            raise StreamEnded(*_NODE_CLOSED)
+        if response.failure.code == pb.UNAVAILABLE:
+            raise StreamEnded(Code.UNAVAILABLE, response.failure.message)
+
+    async def _write(self, stream: ClientEnd) -> None:
+        with suppress(StreamEnded):  # The reader reports why the stream ended.
+            while True:
+                await self._has_unsent.wait()
+                self._has_unsent.clear()
+                if not stream.is_writable:
+                    await stream.write()  # Requests count as sent only if the stream is still open.
+                requests, self._unsent = self._unsent, {}
+                await stream.write(*requests.values())
+
+
+def _is_closing(response: object) -> bool:
+    """Return whether a message is no response, but asks the client to move to another node."""
+    return isinstance(response, pb.CommandsResponse) and response.closing
