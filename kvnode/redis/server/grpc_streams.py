@@ -2,7 +2,6 @@
 
 Invariants:
 - Every request is answered once, or else its stream ends.
-- A request that cannot be parsed ends the stream. Any other fault fails only that request.
 - When a stream ends, its blocking commands end, and none of its commands begins.
 - The requests and replies that a node holds are limited in number and in size.
 """
@@ -10,9 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 
@@ -26,10 +23,10 @@ from kvnode.redis.state.logins import Callers, Login
 from kvnode.redis.state.session import Host, Session
 from kvnode.runtime.access.gate import CallerConnection
 from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.call_stream import CallStream, Delivery
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.unary import parse
 from kvnode.runtime.clients.validation import InvalidOperation
-from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
 from kvproto import kv_pb2
@@ -37,10 +34,11 @@ from kvproto.status import Code, StreamEnded
 
 UNSENT_RESPONSES_MAX = 1_024
 """No further request of a stream is read while this many of its responses wait to be sent."""
-_POLL_S = 0.25
 _LEAVE_S = 1.0
 """How long a stream stays open after its client was asked to leave and has all its responses."""
 _SENT_AWAY = "this node cannot serve clients now"
+_Response = kv_pb2.CommandsResponse | RunningRequest
+"""A response that the stream has made itself, or a request that has ended and holds its own."""
 
 
 class CommandStreams:
@@ -96,84 +94,58 @@ class CommandStreams:
             stream.send_away(self.host.why_closed() or _SENT_AWAY)
 
 
-class _CommandStream:
+class _CommandStream(CallStream[_Response]):
     """The stream of one client."""
 
     def __init__(self, shared: CommandStreams, caller: Caller, login: Login | None) -> None:
+        super().__init__()
         self._shared, self._host, self._caller, self._login = shared, shared.host, caller, login
         self._loop = asyncio.get_running_loop()
         self._running: dict[int, RunningRequest] = {}
-        self._unsent: deque[kv_pb2.CommandsResponse | RunningRequest] = deque()
-        self._has_unsent, self._has_written = asyncio.Event(), asyncio.Event()
         self._request_bytes = self._reply_bytes = self._held_bytes = 0
         self._why_sent_away = ""
-        self._is_ended = False
+        self._leave_timer: asyncio.TimerHandle | None = None
 
     @property
     def is_busy(self) -> bool:
         """Whether a request has not been answered yet."""
         return bool(self._running or self._unsent)
 
-    async def serve(self, calls: Stream) -> None:
-        try:
-            await converse(
-                reader=self._read(calls), writer=self._write(calls), stop_writer=self.evict
-            )
-        except InvalidOperation as exc:
-            raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
-        finally:
-            self.evict()
-            while self._unsent:
-                self._release(self._unsent.popleft(), is_sent=False)
+    @property
+    def _is_full(self) -> bool:
+        return len(self._unsent) >= UNSENT_RESPONSES_MAX
 
     def evict(self) -> None:
-        """End the stream after the current write, even if it has unanswered requests."""
-        self._is_ended = True
-        self._has_unsent.set()
-        for request in list(self._running.values()):
-            request.abandon()
+        """End the stream, because the node needs the memory that its commands hold."""
+        self.end()
 
     def send_away(self, why: str) -> None:
         """Refuse further requests, end those that wait, and ask the client to close the stream."""
         if self._why_sent_away:
             return
         self._why_sent_away = why
-        self._send(kv_pb2.CommandsResponse(closing=True))
+        self._respond(kv_pb2.CommandsResponse(closing=True))
         for request in list(self._running.values()):
             request.send_away(why)
 
     # ---- requests ------------------------------------------------------------------------
 
-    async def _read(self, calls: Stream) -> None:
-        while await calls.read_each(self._on_request):
-            while len(self._unsent) >= UNSENT_RESPONSES_MAX:
-                self._has_written.clear()
-                await self._has_written.wait()
-        # A client that has closed its side still receives its outstanding responses.
-        while self.is_busy:
-            self._has_written.clear()
-            try:
-                await asyncio.wait_for(self._has_written.wait(), _POLL_S)
-            except TimeoutError:
-                await calls.read()  # This raises StreamEnded if the client has disconnected.
-
     def _on_request(self, data: bytes) -> bool:
-        """Start or refuse a request, and return whether reading must pause."""
         self._shared.check_pause()
         message = parse(kv_pb2.CommandsRequest, data)
         if message.cancel:
             if (running := self._running.get(message.id)) is not None:
                 running.abandon()
-        elif not self._is_ended:
+        else:
             try:
                 size = size_of(message, len(data))
                 self._admit(message, size)
                 commands = commands_of(message)
             except InvalidOperation as exc:
-                self._send(_refusal(message.id, exc))
+                self._respond(_refusal(message.id, exc))
             else:
                 self._start(message, commands, size)
-        return len(self._unsent) >= UNSENT_RESPONSES_MAX
+        return self._is_full
 
     def _admit(self, message: kv_pb2.CommandsRequest, size: int) -> None:
         """Raise InvalidOperation if the node must not run a request now."""
@@ -240,7 +212,11 @@ class _CommandStream:
         self._shared.running -= 1
         self._shared.requests.give_back(size)
         self._request_bytes -= size
-        self._send(request)
+        self._respond(request)
+
+    def _abandon_calls(self) -> None:
+        for request in list(self._running.values()):
+            request.abandon()
 
     def _hold(self, change: int) -> None:
         self._held_bytes += change
@@ -256,46 +232,23 @@ class _CommandStream:
 
     # ---- responses -----------------------------------------------------------------------
 
-    def _send(self, item: kv_pb2.CommandsResponse | RunningRequest) -> None:
-        if self._is_ended:
-            self._release(item, is_sent=False)
-        else:
-            self._unsent.append(item)
-            self._has_unsent.set()
+    async def _encode(self, responses: Sequence[_Response]) -> list[bytes]:
+        if self._leave_timer is not None:
+            self._leave_timer.cancel()
+        messages = (x.response if isinstance(x, RunningRequest) else x for x in responses)
+        return [each.SerializeToString() for each in messages]
 
-    async def _write(self, calls: Stream) -> None:
-        while not self._is_ended:
-            if items := list(self._unsent):
-                await _write_all(calls, items)
-                for _ in items:
-                    self._release(self._unsent.popleft(), is_sent=True)
-                self._has_written.set()
-                continue
-            self._has_unsent.clear()
-            if self._why_sent_away and not self._running:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._has_unsent.wait(), _LEAVE_S)
-                    continue
-                return
-            await self._has_unsent.wait()
-
-    def _release(self, item: kv_pb2.CommandsResponse | RunningRequest, *, is_sent: bool) -> None:
-        if isinstance(item, RunningRequest):
-            self._shared.replies.give_back(item.reserved_bytes)
-            self._reply_bytes -= item.reserved_bytes
-            item.session.on_replied(is_lost=item.is_abandoned or not is_sent)
-
-
-async def _write_all(calls: Stream, items: list[kv_pb2.CommandsResponse | RunningRequest]) -> None:
-    responses = (each.response if isinstance(each, RunningRequest) else each for each in items)
-    try:
-        await calls.write(*(each.SerializeToString() for each in responses))
-    except BaseException:
-        # The replies may have arrived, so their items stay claimed and `pop_in_doubt` applies.
-        for each in items:
-            if isinstance(each, RunningRequest) and not each.is_abandoned:
-                each.session.follow_ups.clear()
-        raise
+    def _release(self, response: _Response, delivery: Delivery) -> None:
+        if isinstance(response, RunningRequest):
+            self._shared.replies.give_back(response.reserved_bytes)
+            self._reply_bytes -= response.reserved_bytes
+            if delivery is Delivery.UNCERTAIN and not response.is_abandoned:
+                # The reply may have arrived, so its items stay claimed and `pop_in_doubt` applies.
+                response.session.follow_ups.clear()
+            is_lost = response.is_abandoned or delivery is not Delivery.SENT
+            response.session.on_replied(is_lost=is_lost)
+        if delivery is Delivery.SENT and self._why_sent_away and not self.is_busy:
+            self._leave_timer = self._loop.call_later(_LEAVE_S, self.end)
 
 
 def _refusal(wire_id: int, why: InvalidOperation) -> kv_pb2.CommandsResponse:

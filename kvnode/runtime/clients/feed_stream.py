@@ -1,8 +1,7 @@
 """The `ChangePages` RPC: a stream on which a client runs concurrent calls of the change feed.
 
 Invariants:
-- A call that fails is answered with its failure, and the stream stays open.
-- A request that cannot be parsed, or that repeats the id of a call in flight, ends the stream.
+- A request that repeats the id of a call in flight ends the stream.
 - Pages that the client has not read count against the node's memory budget for responses.
 - While `_UNWRITTEN_MAX` responses wait for the client, its further requests stay unread.
 """
@@ -10,23 +9,21 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.call_stream import CallStream, Delivery
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.clients.feed_codec import decode_changes, encode_changes
 from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.request_codec import encode_failure
 from kvnode.runtime.clients.unary import parse
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
-from kvnode.runtime.duplex import converse
-from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
+from kvnode.runtime.grpc_wire import OTHER_CLUSTER
 from kvnode.runtime.memory_budget import MemoryBudget
 from kvproto import kv_pb2
-from kvproto.status import Code, StreamEnded
 
 _UNWRITTEN_MAX = 32
 _FOREIGN = never_begun(0, Outcome.NONE, ErrorCode.UNAVAILABLE, OTHER_CLUSTER)
@@ -36,7 +33,7 @@ _NO_MEMORY = never_begun(
 )  # fmt: skip
 
 
-class FeedStream:
+class FeedStream(CallStream[bytes]):
     """Serves the `ChangePages` stream of one client.
 
     Args:
@@ -53,46 +50,30 @@ class FeedStream:
         memory: MemoryBudget,
         fail: Callable[[BaseException], None],
     ) -> None:
+        super().__init__()
         self._feeds, self._validator, self._memory, self._fail = feeds, validator, memory, fail
         self._calls: dict[int, asyncio.Task[None]] = {}
-        self._unwritten: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._held_bytes = 0
 
-    async def serve(self, stream: Stream) -> None:
-        """Serve the stream until it ends.
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call is running, or its page has not been written yet."""
+        return bool(self._calls or self._unsent)
 
-        Raises:
-            StreamEnded: A request is malformed.
-        """
-        try:
-            await converse(
-                reader=self._read(stream),
-                writer=self._write(stream),
-                stop_writer=lambda: self._unwritten.put_nowait(None),
-            )
-        except InvalidOperation as exc:
-            raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
-        finally:
-            for call in self._calls.values():
+    @property
+    def _is_full(self) -> bool:
+        return len(self._unsent) >= _UNWRITTEN_MAX
+
+    def _on_request(self, data: bytes) -> bool:
+        wire = parse(kv_pb2.ChangesRequest, data)
+        if wire.cancel:
+            if (call := self._calls.pop(wire.id, None)) is not None:
                 call.cancel()
-            self._memory.give_back(self._held_bytes)
-
-    async def _read(self, stream: Stream) -> None:
-        while (data := await stream.read()) is not None:
-            wire = parse(kv_pb2.ChangesRequest, data)
-            if wire.cancel:
-                with suppress(KeyError):  # The call has already been answered.
-                    self._calls.pop(wire.id).cancel()
-            elif wire.id in self._calls:
-                raise InvalidOperation(f"a call with id {wire.id} is already in flight")
-            else:
-                self._calls[wire.id] = asyncio.create_task(self._call(wire))
-            await asyncio.sleep(0)  # The call is admitted or refused before the next one is read.
-            if self._unwritten.qsize() >= _UNWRITTEN_MAX:
-                await self._unwritten.join()
-        # A client that has closed its side still receives its outstanding pages.
-        await asyncio.gather(*self._calls.values())
-        await self._unwritten.join()
+        elif wire.id in self._calls:
+            raise InvalidOperation(f"a call with id {wire.id} is already in flight")
+        else:
+            self._calls[wire.id] = asyncio.create_task(self._call(wire))
+        return True  # The call is admitted or refused before the next request is read.
 
     async def _call(self, wire: kv_pb2.ChangesRequest) -> None:
         try:
@@ -103,7 +84,7 @@ class FeedStream:
         del self._calls[wire.id]
         self._memory.take(len(response))
         self._held_bytes += len(response)
-        self._unwritten.put_nowait(response)
+        self._respond(response)
 
     async def _response(self, wire: kv_pb2.ChangesRequest) -> bytes:
         if wire.cluster_id not in (b"", self._validator.topology.cluster_id):
@@ -119,9 +100,13 @@ class FeedStream:
         message = encode_failure(failure, self._validator)
         return kv_pb2.ChangesResponse(id=wire_id, failure=message).SerializeToString()
 
-    async def _write(self, stream: Stream) -> None:
-        while (response := await self._unwritten.get()) is not None:
-            await stream.write(response)
-            self._memory.give_back(len(response))
-            self._held_bytes -= len(response)
-            self._unwritten.task_done()
+    async def _encode(self, responses: Sequence[bytes]) -> list[bytes]:
+        return [responses[0]]  # Each page gives its memory back as soon as it has been written.
+
+    def _release(self, response: bytes, delivery: Delivery) -> None:
+        self._memory.give_back(len(response))
+        self._held_bytes -= len(response)
+
+    def _abandon_calls(self) -> None:
+        for call in self._calls.values():
+            call.cancel()

@@ -3,21 +3,18 @@
 Each request is passed to the pump as soon as its bytes arrive, so requests that arrive together
 share a turn and the frames to other replicas. The pages that a turn completes share one write.
 
-Invariants:
-- A page that fails is answered with its failure, and the stream stays open.
-- A request that cannot be parsed ends the stream.
-- At most `CONCURRENT_PAGES` pages of a stream are in flight. Further requests stay unread.
+At most `CONCURRENT_PAGES` pages of a stream are in flight. Further requests stay unread.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.messages import ErrorCode, Event, Failure, Instant, Outcome, SessionId
 from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
+from kvnode.runtime.clients.call_stream import CallStream, Delivery
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import STEP_ROWS, decode_scan, encode_page
 from kvnode.runtime.clients.request_codec import encode_failure
@@ -27,10 +24,8 @@ from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.unary import parse
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.duplex import converse
-from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
+from kvnode.runtime.grpc_wire import OTHER_CLUSTER
 from kvproto import kv_pb2
-from kvproto.status import Code, StreamEnded
 from kvproto.traces import extract
 
 CONCURRENT_PAGES = 32
@@ -45,7 +40,7 @@ class _PendingPage(NamedTuple):
     """The request and the core's form of it, or None if it was rejected."""
 
 
-class ListStream:
+class ListStream(CallStream[ListResult | Failure]):
     """Serves the `Lists` stream of one client.
 
     Args:
@@ -65,6 +60,7 @@ class ListStream:
         submit: Callable[[Event], None],
         why_closed: Callable[[], str],
     ) -> None:
+        super().__init__()
         self._session = session
         self._validator = validator
         self._latencies = latencies
@@ -74,54 +70,24 @@ class ListStream:
         self._last_id = 0
         self._pending: dict[int, _PendingPage] = {}
         """The pages in flight, by ids of the stream's own, because a client may repeat an id."""
-        self._finished: deque[ListResult | Failure] = deque()
-        self._has_finished, self._has_written = asyncio.Event(), asyncio.Event()
-        self._read_task: asyncio.Task[None] | None = None
-        self._is_ended = False
 
-    async def serve(self, calls: Stream) -> None:
-        """Serve the stream until it ends.
+    @property
+    def is_busy(self) -> bool:
+        """Whether a page is in flight."""
+        return bool(self._pending)
 
-        Raises:
-            StreamEnded: A request could not be parsed.
-        """
-        try:
-            await converse(
-                reader=self._read(calls), writer=self._write(calls), stop_writer=self.end
-            )
-        except InvalidOperation as exc:
-            raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
-        finally:
-            self._tracing.forget(self._session)
-
-    def end(self) -> None:
-        """End the stream after the current write, even if it has pages in flight."""
-        self._is_ended = True
-        self._has_finished.set()
-        if self._read_task is not None:
-            self._read_task.cancel()
+    @property
+    def _is_full(self) -> bool:
+        return len(self._pending) >= CONCURRENT_PAGES
 
     def push(self, pages: Sequence[ListResult | Failure]) -> None:
         """Queue finished pages for the next write."""
         if self._tracing.open:
             self._tracing.end(self._session, pages)
-        self._finished.extend(pages)
-        self._has_finished.set()
-
-    async def _read(self, calls: Stream) -> None:
-        self._read_task = asyncio.current_task()
-        while await calls.read_each(self._on_request):
-            await self._wait_for_fewer_than(CONCURRENT_PAGES)
-        # A client that has closed its side still receives its outstanding pages.
-        await self._wait_for_fewer_than(1)
-
-    async def _wait_for_fewer_than(self, pages: int) -> None:
-        while len(self._pending) >= pages:
-            self._has_written.clear()
-            await self._has_written.wait()
+        for page in pages:
+            self._respond(page)
 
     def _on_request(self, data: bytes) -> bool:
-        """Start a page, and return whether the stream has reached its limit."""
         wire, began = parse(kv_pb2.ListRequest, data), now_us()
         self._last_id = page_id = self._last_id + 1
         try:
@@ -139,29 +105,21 @@ class ListStream:
             if wire.trace and (trace := extract(wire).get(0)) is not None:
                 self._tracing.begin(self._session, page_id, "list", trace)
             self._submit(ClientLists(self._session, (scan,)))
-        return len(self._pending) >= CONCURRENT_PAGES
+        return self._is_full
 
-    async def _write(self, calls: Stream) -> None:
-        """Write the finished pages, about `STEP_ROWS` rows or one large page at a time."""
-        while not self._is_ended:
-            if not self._finished:
-                self._has_finished.clear()
-                await self._has_finished.wait()
-                continue
-            responses, rows = {}, 0
-            while self._finished and rows < STEP_ROWS:
-                page = self._finished.popleft()
-                response = await self._encode(page)
-                responses[page.id] = response.SerializeToString()
-                rows += len(response.entries)
-            await calls.write(*responses.values())
-            for page_id in responses:
-                del self._pending[page_id]
-            self._has_written.set()
-            if self._finished:
+    async def _encode(self, responses: Sequence[ListResult | Failure]) -> list[bytes]:
+        """Encode about `STEP_ROWS` rows or one large page, so that turns can run in between."""
+        messages, rows = [], 0
+        for page in responses:
+            if rows >= STEP_ROWS:
                 await asyncio.sleep(0)
+                break
+            response = await self._encode_page(page)
+            messages.append(response.SerializeToString())
+            rows += len(response.entries)
+        return messages
 
-    async def _encode(self, page: ListResult | Failure) -> kv_pb2.ListResponse:
+    async def _encode_page(self, page: ListResult | Failure) -> kv_pb2.ListResponse:
         wire_id, began, valid = self._pending[page.id]
         if isinstance(page, Failure):
             response = kv_pb2.ListResponse(failure=encode_failure(page, self._validator))
@@ -172,3 +130,10 @@ class ListStream:
         self._latencies.note("list", began, page.code if isinstance(page, Failure) else 0)
         response.id = wire_id
         return response
+
+    def _release(self, response: ListResult | Failure, delivery: Delivery) -> None:
+        del self._pending[response.id]
+
+    def _abandon_calls(self) -> None:
+        # The core completes the pages, and they are then dropped.
+        self._tracing.forget(self._session)

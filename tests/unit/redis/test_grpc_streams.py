@@ -13,7 +13,7 @@ from kvnode.redis.server.grpc_streams import UNSENT_RESPONSES_MAX
 from kvnode.redis.server.reply_trees import DEPTH_MAX, TooDeep, fill
 from kvproto import kv_pb2 as pb
 from kvproto.commands import COMMANDS_MAX
-from kvproto.status import StreamEnded
+from kvproto.status import Code, StreamEnded
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.grpc_streams import Talk, talking
 from tests.unit.runtime.builders import until
@@ -160,6 +160,20 @@ def test_an_item_whose_reply_is_not_sent_is_given_back(monkeypatch):
         assert await redis("LRANGE", "q", 0, -1) == items[1:]
 
     on_a_node(test)
+
+
+async def test_an_item_whose_reply_may_have_arrived_is_not_given_back(site):
+    async def fail(*_):
+        raise StreamEnded(Code.CANCELLED, "gone")
+
+    redis = site.connect()
+    await redis("RPUSH", "q", "a", "b")
+    async with talking(site) as talk:
+        talk.write = fail
+        talk.send("LPOP q")
+        await talk.serving
+    await until(lambda: site.redis.is_idle)
+    assert await redis("LPOP", "q") == b"b"
 
 
 @pytest.mark.site(redis_connections=4)
