@@ -8,22 +8,29 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from kvclient._admin.transfers import Transfers, transfers_of
 from kvnode.cli import admin_rpc, terminal
 from kvnode.cli.arguments import Arguments
-from kvnode.cli.cluster import ring_groups, ring_picture, target
+from kvnode.cli.cluster import ring_picture, target
 from kvnode.cli.cluster.job_warnings import JobWarnings
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
 from kvnode.core.ring.headroom import ReplicaOverlap
-from kvnode.core.ring.layout_report import RACK_ADVICE, stuck_in_racks
+from kvnode.core.ring.layout_report import (
+    RACK_ADVICE,
+    default_groups,
+    fatal_failures,
+    stuck_in_racks,
+)
+from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import DEFAULT_REGION
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import ailments, kv_pb2, reachability, region_links
-from kvproto.formatting import listed
+from kvproto.formatting import abridged, listed
 
 STARTING_S = 10.0
 """A node that does not respond is shown as "starting" until its process is this many seconds old,
@@ -318,5 +325,29 @@ def ring(arguments: Arguments) -> int:
     """Show how partitions are assigned to nodes."""
     known = target.topology(arguments)
     ring_picture.show(ring_picture.ring_of(known))
-    ring_groups.show(decode_topology(known))
+    show_groups(decode_topology(known))
     return 0
+
+
+def show_groups(topology: Topology) -> None:
+    """Print the placement groups if there are several, and the failures that stop a quorum."""
+    lists, default = topology.owner_numbers, topology.keyspace("default")
+    n = default.n if default else topology.replicas
+    names = {member.number: member.id for member in topology.members}
+    print()
+    if groups := default_groups(topology, lists):
+        index_of = {number: index for index, group in enumerate(groups) for number in group}
+        held = Counter(at for owners in lists for at in {*map(index_of.get, owners[:n])})
+        rows = [
+            [str(index + 1), " ".join(names[number] for number in group), f"{held[index]:,}"]
+            for index, group in enumerate(groups)
+        ]
+        terminal.table(["group", "nodes", "partitions"], rows, right="partitions")
+        print("\nIn the default keyspace, all of a region's replicas of a key lie in one group.")
+        if larger := [each.name for each in topology.keyspaces if each.n > n]:
+            print(f"The further replicas of {abridged(larger)} may lie in another group.")
+    elif len(topology.members) >= 2 * n and not topology.is_multi_region:
+        print("All nodes form one group. `kvnode regroup` splits it where racks and weights allow.")
+    print(f"{fatal_failures(topology, lists)}.")
+    if crowded := stuck_in_racks(topology):
+        print(f"{crowded}. {RACK_ADVICE}")

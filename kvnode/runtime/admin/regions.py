@@ -10,7 +10,6 @@ from prometheus_client.registry import Collector
 
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.node import Node
-from kvnode.runtime.admin.disk_forecast import DiskForecast
 from kvproto import kv_pb2
 
 _LINK_METRICS = (
@@ -20,6 +19,10 @@ _LINK_METRICS = (
     ("sent_bytes", "sent_bytes", 1, "Bytes of the frames that this node has sent"),
 )
 """Each metric's name, its field of `RegionLink`, that field's divisor, and its description."""
+_SAMPLE_STEP_US = 300_000_000
+"""The shortest time between two samples of free space, and from which a rate is computed."""
+_FORECAST_SPAN_US = 6 * 3_600_000_000
+_DAY_US = 86_400_000_000
 
 
 class RegionReport(Collector):
@@ -96,3 +99,25 @@ class RegionReport(Collector):
 
     def _usable_bytes(self) -> int:
         return self._node.rebalancer.disk_usage().free_bytes - self._reserve_bytes
+
+
+class DiskForecast:
+    """Estimates when a node's disk will be full, from its free space over the last hours.
+
+    It takes a sample at startup and whenever it is consulted, so it needs no timer.
+    """
+
+    def __init__(self, free_bytes: int, now: Instant) -> None:
+        self._samples = [(now, free_bytes)]
+        """Two threads use this list, so it is replaced and never modified."""
+
+    def days_left(self, free_bytes: int, now: Instant) -> float | None:
+        """Return the days until no space is free, or None unless the free space is shrinking."""
+        samples = self._samples
+        if now - samples[-1][0] >= _SAMPLE_STEP_US:
+            old = sum(now - at >= _FORECAST_SPAN_US for at, _ in samples)
+            self._samples = samples = [*samples[max(0, old - 1) :], (now, free_bytes)]
+        since, before = samples[0]
+        if now - since < _SAMPLE_STEP_US or before <= free_bytes:
+            return None
+        return max(0, free_bytes) / (before - free_bytes) * (now - since) / _DAY_US

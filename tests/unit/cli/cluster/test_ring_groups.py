@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.cli.cluster import ring_groups
-from kvnode.cli.cluster.status import Node, placement_notes
+from kvnode.cli.cluster.status import Node, placement_notes, show_groups
 from kvnode.core.ring.changes import SetNode, SteerTransfers, TransferAction, changed
 from kvnode.core.ring.layout_report import default_groups
 from kvnode.runtime.topology_codec import encode_topology
@@ -12,7 +11,7 @@ from tests.support.core.topologies import born
 
 def test_the_ring_lists_each_group_with_its_partitions(capsys):
     topology = born(12)
-    ring_groups.show(topology)
+    show_groups(topology)
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     for index, group in enumerate(default_groups(topology, topology.owner_numbers), 1):
         assert [str(index), *(f"n{number}" for number in group), "64"] in lines
@@ -48,5 +47,5 @@ def test_replicas_that_a_cancelled_change_leaves_in_one_rack_are_reported(capsys
     cancelled = changed(moving, [SteerTransfers(TransferAction.CANCEL)], b"")
     (note,) = placement_notes(encode_topology(cancelled), [])
     assert "256 of 256 partitions use fewer racks" in note
-    ring_groups.show(cancelled)
+    show_groups(cancelled)
     assert note in capsys.readouterr().out

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.runtime.admin.disk_forecast import DiskForecast
-from kvnode.runtime.admin.regions import RegionReport
+from kvnode.runtime.admin.regions import DiskForecast, RegionReport
 from kvnode.runtime.admin.web_ui.overview import to_json
 from kvnode.runtime.admin.web_ui.snapshot import DOWN, SILENT
 from kvproto import kv_pb2

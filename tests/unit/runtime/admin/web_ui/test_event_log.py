@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.runtime.admin.web_ui.event_log import EventLog
+from kvnode.runtime.admin.web_ui.event_log import EventLog, describe_changes
 from kvnode.runtime.admin.web_ui.overview import to_json
 from kvnode.runtime.admin.web_ui.snapshot import DOWN
-from kvnode.runtime.admin.web_ui.topology_changes import describe_changes
 from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import DEFAULT, KEY, generations_of_carts, topology
 from tests.unit.runtime.admin.web_ui.builders import snapshot, work
