@@ -68,3 +68,38 @@ async def test_a_page_that_exceeds_the_memory_budget_fails_as_overloaded():
         response = pb.ChangesResponse.FromString(await talk.receive())
         assert (response.id, response.failure.code) == (7, pb.OVERLOADED)
         await until(lambda: budget.free == 0)
+
+
+class HalfClosedStream:
+    """A stream whose client has sent some requests, and has then closed its side."""
+
+    def __init__(self, *requests):
+        self.unread = [each.SerializeToString() for each in requests]
+        self.answered = []
+
+    async def read(self):
+        return None
+
+    async def read_each(self, handle):
+        while self.unread:
+            if handle(self.unread.pop(0)):
+                return True
+        return False
+
+    async def write(self, *messages):
+        self.answered += [pb.ChangesResponse.FromString(each).id for each in messages]
+
+
+async def test_a_client_that_closes_its_side_gets_the_pages_that_it_has_not_cancelled():
+    async with Site(ALONE) as site:
+        site.clients.feeds, events = unanswered_service()
+        free = site.clients._answers.free
+        stream = HalfClosedStream(
+            pb.ChangesRequest(id=1), pb.ChangesRequest(id=2), pb.ChangesRequest(id=2, cancel=True)
+        )
+        serving = asyncio.create_task(site.clients.streams["ChangePages"](stream))
+        await until(lambda: events and isinstance(events[-1], ChangesAbandoned))
+        site.clients.feeds.answer(page_for(events[0]))
+        await serving
+        assert stream.answered == [1]
+        assert site.clients._answers.free == free
