@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.clients.resp import RespClient
+from tests.support.processes.nodes import until, wait_for_topology
 
 pytestmark = pytest.mark.slow
 
@@ -43,3 +44,32 @@ def test_subscribers_get_the_events_and_expiries_of_all_nodes_once(cluster):
         nodes.kill("n4")
         write_and_expire("set", "SET", 40, "second")
         write_and_expire("set", "SET", 1, "last")  # A repeat would arrive before these events.
+
+
+def test_evictions_and_the_expiries_of_rewritten_keys_arrive_once_with_a_node_down(cluster):
+    nodes = cluster(3)
+    addresses = [nodes.node(f"n{number}").address for number in (1, 2)]
+    with nodes.client(timeout=30) as db, ExitStack() as stack:
+        writer, *subscribers = [
+            stack.enter_context(RespClient(each)) for each in (addresses[0], *addresses)
+        ]
+        assert writer("CONFIG SET notify-keyspace-events Exe") == b"OK"
+        wait_for_topology(db)
+        for each in subscribers:
+            each("PSUBSCRIBE __keyevent@0__:*")
+        writer("SET", "first", 1, "PX", 2_000)
+        expect(subscribers, "expired", ["first"])
+        nodes.kill("n3")
+
+        for _ in range(20):
+            writer("SET", "brief", 1, "PX", 200)
+            until(lambda: not writer("EXISTS", "brief"), what="the expiry")
+        writer("SET", "brief", 1)
+        expect(subscribers, "expired", ["brief"] * 20)
+
+        for command in ("SET lock 1 NX", "INCR counter", "HSET hash field 1", "RPUSH list 1"):
+            writer(command)
+        db.alter_keyspace("default", max_bytes=1, evict="lru")
+        expect(subscribers, "evicted", ["brief", "lock", "counter", "hash", "list"])
+        writer("SET", "last", 1)
+        expect(subscribers, "evicted", ["last"])  # A repeat would arrive before this event.
