@@ -102,6 +102,7 @@ JOBS = (
     Job("leaks", ("tests/cluster/faults/test_memory_levels_off.py",)),
     Job("eviction", ("tests/cluster/faults/test_cache_eviction.py",)),
     Job("expulsion", ("tests/cluster/faults/test_expulsion.py",)),
+    Job("cache outage", ("tests/cluster/faults/test_cache_outage.py",)),
     Job("key browser", ("tests/cluster/monitoring/test_key_browser_page.py",)),
     Job("large collection", ("tests/cluster/thresholds/test_collections.py",)),
     Job("size thresholds", (
