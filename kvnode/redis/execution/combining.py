@@ -1,18 +1,17 @@
 """Runs the commands that wait to write the same member, or to pop from one set, as one command.
 
 Such commands exclude each other, so each would wait for the disk sync of the one before it. While a
-command waits for its latches, similar commands of other connections therefore *join* it. It then
-runs once with their combined effect, and each gets the reply that it would have got in its turn.
+command waits for its latches, similar commands of other connections therefore join it in a shared
+call (kvnode.redis.state.shared_calls). It then runs once with their combined effect, and each gets
+the reply that it would have got in its turn.
 
 Invariants:
-- The combined command begins after all its commands have, and ends before any of them replies.
-- Its commands have the same caller, and so the same rights, level and region.
+- The combined commands have the same caller, and so the same rights, level and region.
 - An invalid command fails alone.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from itertools import accumulate
@@ -21,15 +20,18 @@ from typing import Any, Final
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer, real
 from kvnode.redis.protocol.replies import CommandError, Reply
-from kvnode.redis.state.session import Joiner, Session
+from kvnode.redis.state.session import Session
+from kvnode.redis.state.shared_calls import ALONE, Alone, Share
 
 COMBINED: Final = frozenset(("HINCRBY", "HSET", "SADD", "ZADD", "SPOP"))
 _AMOUNT_BITS = 32
 """Larger increments run alone, so that any sum of the others fits into one write."""
 
 
-def group_of(session: Session, name: str, arguments: list[bytes]) -> Hashable | None:
-    """Return a value that is equal for commands which can be combined, or None if this cannot."""
+def join_similar(
+    session: Session, name: str, arguments: list[bytes]
+) -> Share[list[bytes], Reply] | None:
+    """Join the call of the commands that can be combined with this one, if any can."""
     member: Hashable = None
     with suppress(CommandError):
         match name, arguments[2:]:
@@ -48,32 +50,25 @@ def group_of(session: Session, name: str, arguments: list[bytes]) -> Hashable | 
                 pass
     if member is None or session.watch is not None or not session.may_share_calls:
         return None
-    return id(session.caller), session.keyspace, name, arguments[1], member
-
-
-def join(joiners: list[Joiner], arguments: list[bytes]) -> Steps[list[Reply]]:
-    """Join a waiting command. Return one reply, or none if this command must run by itself."""
-    joiners.append(mine := Joiner(arguments, asyncio.get_running_loop().create_future()))
-    replies: list[Reply] = yield mine.replies
-    return replies
+    similar = id(session.caller), session.keyspace, name, arguments[1], member
+    return session.host.shared_calls.join(similar, arguments)
 
 
 def run_combined(
-    first: list[bytes], joiners: list[Joiner], run: Callable[[list[bytes]], Steps[Reply]]
-) -> Steps[Reply]:
-    """Run a command for itself and for those that have joined it, and return its own reply."""
-    commands = [first, *[each.arguments for each in joiners]]
+    run: Callable[[list[bytes]], Steps[Reply]], commands: list[list[bytes]]
+) -> Steps[list[Reply | Alone]]:
+    """Run similar commands as one, and return their replies. The first always gets a reply."""
+    if len(commands) == 1:
+        return [(yield from run(commands[0]))]
     arguments, divide = _combine(commands)
     reply = yield from run(arguments)
     if not isinstance(reply, CommandError):
         replies = divide(reply)
     elif reply.code == "ERR":  # Nothing was written, and the error may concern only some of them.
-        replies = [(yield from run(first))]
+        replies = [(yield from run(commands[0]))]
     else:
         replies = [reply] * len(commands)
-    for place, joiner in enumerate(joiners, 1):
-        joiner.replies.set_result(replies[place : place + 1])
-    return replies[0]
+    return [*replies, *[ALONE] * (len(commands) - len(replies))]
 
 
 def _combine(commands: list[list[bytes]]) -> tuple[list[bytes], Callable[[Any], list[Reply]]]:

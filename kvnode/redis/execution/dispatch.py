@@ -25,7 +25,7 @@ from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
 from kvnode.core.messages import ErrorCode
 from kvnode.core.ring.topology import Evict
 from kvnode.redis.execution.admission import admit_command, release
-from kvnode.redis.execution.combining import COMBINED, group_of, join, run_combined
+from kvnode.redis.execution.combining import COMBINED, join_similar, run_combined
 from kvnode.redis.execution.event_rules import observe, order_of_observed
 from kvnode.redis.execution.latch_modes import modes_of_call, pins_of_keys
 from kvnode.redis.execution.observation import Observation
@@ -49,7 +49,8 @@ from kvnode.redis.procedures.steps import Steps, together
 from kvnode.redis.protocol.parser import ARGUMENT_COST
 from kvnode.redis.protocol.replies import CommandError, Reply, Status, WrongArity, WrongType, shown
 from kvnode.redis.protocol.reply_memory import Postponed, ReplyMemory, size_of_reply
-from kvnode.redis.state.session import Joiner, Session, Transaction
+from kvnode.redis.state.session import Session, Transaction
+from kvnode.redis.state.shared_calls import ALONE
 from kvnode.redis.state.watch import Watch
 from kvnode.redis.values.headers import retire_if_empty
 from kvnode.redis.values.latching import release_latches, take_latches
@@ -181,34 +182,34 @@ class Wave:
         With `is_latched`, the calls run under the latches that the session holds already.
         """
         stages, count, first = self._stages, len(self.calls), self.calls[0]
-        joiners: list[Joiner] = []
+        share = None
         if not is_latched:
             session.latches.is_alone = stages is None
             if (latches := (stages or first).latches) and (
                 latches := self._to_take(session, latches)
             ):
-                began_ns, groups = monotonic_ns(), session.host.joiners
-                group = None
+                began_ns = monotonic_ns()
                 if first.command and first.command.name in COMBINED and not first.observation:
-                    group = group_of(session, first.command.name, first.arguments)
-                if group is not None and groups.setdefault(group, joiners) is not joiners:
-                    if replies := (yield from join(groups[group], first.arguments)):
-                        _note_joined(session, first, began_ns, replies[0])
-                        return replies
-                    group = None
+                    share = join_similar(session, first.command.name, first.arguments)
+                if share is not None and not share.is_first:
+                    if (reply := (yield from share.result())) is not ALONE:
+                        _note_joined(session, first, began_ns, reply)
+                        return [reply]
+                    share = None
                 try:
                     yield from take_latches(session, {session.keyspace: latches})
                 except CommandError as error:
                     self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
-                groups.pop(group, None)
                 self._waited_ns = monotonic_ns() - began_ns
         first_optional = stages.first_optional if stages and may_postpone else count
         memory = ReplyMemory(session.host, count, self._is_read, first_optional)
         outer, session.reply_memory = session.reply_memory, memory
         try:
-            if joiners:
-                run = partial(self._run_with, session)
-                replies = [(yield from run_combined(first.arguments, joiners, run))]
+            if share is not None:
+                yield from share.lead(partial(run_combined, partial(self._run_with, session)))
+                reply = yield from share.result()
+                assert reply is not ALONE
+                replies = [reply]
             elif stages is None:
                 replies = [(yield from self._run_one(session, self.calls[0]))]
             else:

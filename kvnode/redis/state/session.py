@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
@@ -32,7 +31,7 @@ from kvnode.redis.monitoring.spans import BeginTrace
 from kvnode.redis.monitoring.stats import CommandStats
 from kvnode.redis.procedures.driver import THIS_NODE
 from kvnode.redis.procedures.steps import Steps
-from kvnode.redis.protocol.replies import CommandError, Reply
+from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.protocol.reply_memory import ReplyMemory
 from kvnode.redis.state.disk_claims import DiskClaims
 from kvnode.redis.state.key_queues import KeyQueues
@@ -111,9 +110,7 @@ class Host:
     lists: ListMemories = field(default_factory=ListMemories)
     """What this node remembers about the lists whose home it is."""
     shared_calls: SharedCalls = field(default_factory=SharedCalls)
-    """The pops, releases and member writes that will share calls."""
-    joiners: dict[Hashable, list[Joiner]] = field(default_factory=dict)
-    """The commands that have joined a waiting one (kvnode.redis.execution.combining)."""
+    """The calls that concurrent commands can join."""
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
     large_bytes: int = 0
@@ -197,13 +194,6 @@ class NoConnection:
         self.is_closing = True
 
     abort = hang_up = close
-
-
-class Joiner(NamedTuple):
-    """A command that another connection's command will run."""
-
-    arguments: list[bytes]
-    replies: asyncio.Future[list[Reply]]
 
 
 class FollowUp(NamedTuple):

@@ -20,7 +20,7 @@ async def queue_up(site, lines):
     turns = len(site.node.latches.holds) - 1
     site.node.latches.release(running)
     replies = [getattr(each, "code", each) for each in await asyncio.gather(*tasks)]
-    assert not site.redis.host.joiners
+    assert not site.redis.host.shared_calls
     return replies, turns
 
 

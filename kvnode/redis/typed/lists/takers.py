@@ -1,7 +1,7 @@
 """The part of a pop or a move that runs on the client's node: taking items and ending their claims.
 
-Concurrent single pops at one end of a list share a call of its home, and so do their releases. Each
-pop keeps its own command id and its own claim.
+Concurrent single pops at one end of a list share a call of its home, and so do their releases
+(kvnode.redis.state.shared_calls). Each pop keeps its own command id and its own claim.
 
 Invariants:
 - A shared call begins after all its pops, so an empty list is a valid result for each of them.
@@ -11,15 +11,15 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from kvnode.core.features import FeatureLevel
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import COMMAND_ID_BYTES
 from kvnode.redis.state.session import Host, Session, node_session
+from kvnode.redis.state.shared_calls import ALONE, Alone, Share, next_pass
 from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.lists import claims, procedures
 from kvnode.redis.values.wholes import as_whole, new_moment
@@ -32,12 +32,6 @@ _HOLD_S = 0.1
 """The longest time for which pops wait for the shared call before theirs."""
 
 
-class _Pop(NamedTuple):
-    command: bytes
-    result: asyncio.Future[Items | CommandError | None]
-    """None means that the shared call has had no effect for this pop."""
-
-
 def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
     """Claim up to `count` items at one end of a list.
 
@@ -45,19 +39,22 @@ def pop(session: Session, key: bytes, end: bytes, count: int) -> Steps[Items]:
         CommandError: The pop failed.
     """
     host, caller = session.host, session.caller
-    result: Items | CommandError | None = None
+    failure: CommandError | None = None
     command = host.random.randbytes(COMMAND_ID_BYTES)
     # A shared call runs at the keyspace's level, in this node's region, and in the present.
     if count == 1 and not (caller.consistency or caller.region or session.moment.at_ms):
-        mine = _Pop(command, asyncio.get_running_loop().create_future())
         name = session.keyspace, key, end
-        if call := host.shared_calls.add(name, mine, partial(_pop_together, host, *name), _HOLD_S):
-            host.spawn(call)
-        result = yield mine.result
-    if isinstance(result, tuple):
-        return result
+        share: Share[bytes, Items | CommandError] = host.shared_calls.join(name, command)
+        if share.is_first:  # The call serves several callers, so it runs as the node.
+            lead = share.lead(partial(_pop_together, host, *name))
+            host.spawn(host.shared_calls.after_previous(name, lead, _HOLD_S))
+        result = yield from share.result()
+        if isinstance(result, CommandError):
+            failure = result
+        elif result is not ALONE:
+            return result
     arguments = [command, end, b"%d" % count]
-    alone: Items = yield from _take(session, key, procedures.list_pop, arguments, result)
+    alone: Items = yield from _take(session, key, procedures.list_pop, arguments, failure)
     return alone
 
 
@@ -72,8 +69,12 @@ def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[N
     run = partial(_release_together, host, keyspace, key)
     if len(held) > 2:  # The claims of a pop with a count can fill a call by themselves.
         yield from run([held])
-    elif call := host.shared_calls.add((keyspace, key), held, run):
-        yield from call
+        return
+    share = host.shared_calls.join((keyspace, key), held)
+    if share.is_first:  # The others do not wait, because a release has no result.
+        yield next_pass()
+        yield from share.lead(run)
+        yield from share.result()
 
 
 def give_back(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
@@ -121,42 +122,28 @@ def _persist(session: Session, key: bytes, procedure: Procedure, held: list[byte
 
 def _release_together(
     host: Host, keyspace: str, key: bytes, parts: list[list[bytes]]
-) -> Steps[None]:
+) -> Steps[list[None]]:
     held = [argument for part in parts for argument in part]
-    return _persist(node_session(host, keyspace), key, claims.list_release, held)
+    yield from _persist(node_session(host, keyspace), key, claims.list_release, held)
+    return [None] * len(parts)
 
 
 def _pop_together(
-    host: Host, keyspace: str, key: bytes, end: bytes, pops: list[_Pop]
-) -> Steps[None]:
-    node = host.node
-    served: dict[bytes, Items] = {}
-    others: Items | CommandError | None = None
-    older = node.peer_levels.lacking(FeatureLevel.SHARED_POPS, node.topology.members)
+    host: Host, keyspace: str, key: bytes, end: bytes, commands: list[bytes]
+) -> Steps[list[Items | CommandError | Alone]]:
+    """Pop one item for each command id, in one call of the home."""
+    older = host.node.peer_levels.lacking(FeatureLevel.SHARED_POPS, host.node.topology.members)
+    if len(commands) == 1 or older:
+        return [ALONE] * len(commands)
+    session, moment = node_session(host, keyspace), new_moment(host, stops_time=False)
+    call = call_home(session, key, procedures.list_pop_each, [end, *commands])
     try:
-        if len(pops) > 1 and not older:
-            session, moment = node_session(host, keyspace), new_moment(host, stops_time=False)
-            served, others = yield from as_whole(
-                session, moment, _call_for(session, key, end, pops)
-            )
+        reply: Any = yield from as_whole(session, moment, call)
     except CommandError as error:
-        others = error
-    except Exception as bug:  # noqa: BLE001 (passed on to each pop, which reports it)
-        for each in pops:
-            each.result.set_exception(bug)
-        return
-    for each in pops:
-        each.result.set_result(served.get(each.command, others))
-
-
-def _call_for(
-    session: Session, key: bytes, end: bytes, pops: list[_Pop]
-) -> Steps[tuple[dict[bytes, Items], Items | CommandError | None]]:
-    """Return the items of the pops that were served, by command id, and the others' result."""
-    arguments = [end, *[each.command for each in pops]]
-    reply: Any = yield from call_home(session, key, procedures.list_pop_each, arguments)
-    commands, items, held, is_empty, is_uncertain = reply
-    served = {each: ([items[at]], held[2 * at : 2 * at + 2]) for at, each in enumerate(commands)}
+        return [error] * len(commands)
+    served, items, held, is_empty, is_uncertain = reply
+    taken = {each: ([items[at]], held[2 * at : 2 * at + 2]) for at, each in enumerate(served)}
+    others: Items | CommandError | Alone = ([], []) if is_empty else ALONE
     if is_uncertain:
-        return served, CommandError("the claim of an item was not confirmed", "UNCERTAIN")
-    return served, ([], []) if is_empty else None
+        others = CommandError("the claim of an item was not confirmed", "UNCERTAIN")
+    return [taken.get(command, others) for command in commands]

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvnode.redis.typed.keys import TypedKey
+from kvnode.redis.typed.keys import MEMBERS_PER_STEP, TypedKey
 from tests.unit.redis.builders import fails, lose_latches, on_a_node
 
 
@@ -29,6 +29,18 @@ async def test_commands_of_one_kind_open_their_key_once_and_get_their_own_replie
     assert await at_once(site, "HDEL h x", "HDEL h a b") == [0, 2]
 
 
+async def test_commands_with_too_many_members_for_one_write_share_a_second(site, monkeypatch):
+    await at_once(site, "SADD k old")
+    sizes, open_key = [], TypedKey.open
+    monkeypatch.setattr(
+        TypedKey, "open", lambda it, names: sizes.append(len(names)) or open_key(it, names)
+    )
+    half = MEMBERS_PER_STEP // 2
+    lines = ["SADD k " + " ".join(f"{letter}{at}" for at in range(half)) for letter in "abcd"]
+    assert await at_once(site, *lines) == [half] * 4
+    assert sizes == [MEMBERS_PER_STEP] * 2
+
+
 async def test_each_command_gets_the_error_of_their_key(site):
     await at_once(site, "SET k v")
     assert all(fails(each, "WRONGTYPE") for each in await at_once(site, "SADD k a", "SADD k b"))
@@ -46,4 +58,4 @@ async def test_commands_that_name_the_same_member_stay_apart(site, monkeypatch):
     await at_once(site, "SADD k a")
     lose_latches(monkeypatch)
     assert await at_once(site, "SADD k a", "SADD k b a", "SADD k c") == [0, 1, 1]
-    assert not site.redis.host.shared_calls._open
+    assert not site.redis.host.shared_calls
