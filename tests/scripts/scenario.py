@@ -8,12 +8,16 @@ settling are the only background jobs, so that anti-entropy repairs nothing behi
 from collections import Counter
 from functools import cached_property
 
+from kvclient._routing.direct_reads import DigestMatch
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import decode_hint, hint_record, split_hint_key
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import (
+    ClientDigest,
+    ClientOps,
     ClientWrite,
+    DigestResult,
     Failure,
     GetResult,
     PutResult,
@@ -30,7 +34,7 @@ from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.writes.put import Delete, Put
 from kvproto.token import partition_of, token
-from tests.support.core.cluster import Cluster
+from tests.support.core.cluster import SESSION, Cluster
 from tests.support.core.topologies import born
 from tests.unit.core.builders import CLUSTER_KEY
 
@@ -58,12 +62,19 @@ class Scenario:
         """Delete the key."""
         self._write(Delete(), via, None)
 
-    def get(self, *, via="n1", r=2, save=None):
-        """Read the key. `save` gives a name to the context that covers all its siblings."""
-        request = self._cluster.get_request(KEY, r=int(r))
-        self._run(request, via)
+    def get(self, *, via="n1", digest=None, r=2, save=None):
+        """Read the key through the coordinator `via`.
+
+        With `digest`, begin as the Python client does: ask `via` for the value and `digest` for a
+        digest, and use the coordinator only if they differ. `save` gives a name to the context that
+        covers all the key's siblings.
+        """
+        result = self._read_directly(via, digest, int(r)) if digest else None
+        if result is None:
+            if digest:
+                self._note(f"client -> {via}  get, coordinated")
+            result = self._run(self._cluster.get_request(KEY, r=int(r)), via)
         if save:
-            result = self._cluster.results[request.id]
             signed = (result.detail and result.detail.merged) or result.context
             self._contexts[save] = open_context(CLUSTER_KEY, KEY, signed)
 
@@ -148,6 +159,29 @@ class Scenario:
         request = self._cluster.write_request(operation, KEY, seen=self._contexts[context])
         self._run(request._replace(write_id=request.id.to_bytes(8) * 2), via)
 
+    def _read_directly(self, via, other, r):
+        """Return the result of a direct read, or None if the client must repeat the get."""
+        assert r == 2, "a script asks one replica for a digest"
+        cluster, epoch = self._cluster, self._cluster.topology.epoch
+        get, second = cluster.get_request(KEY, epoch=epoch), cluster.get_request(KEY)
+        self._note(f"client -> {via}  get, direct")
+        self._note(f"client -> {other}  digest")
+        request = ClientDigest(second.id, KEY, second.keyspace, epoch)
+        cluster.turn(_number(other), ClientOps(SESSION, [], [], [request]))
+        response = cluster.results[request.id]
+        self._note(f"{other} -> client  {_describe(response)}")
+        result = self._run(get, via)
+        if isinstance(result, Failure) or not result.digest:
+            return result  # The replica has coordinated the read by itself.
+        match = DigestMatch((via, other), epoch)
+        match.take(response.digest)
+        match.take(result.digest)
+        if match.is_over:
+            self.output.append("client        the digests differ")
+            return None
+        self.output.append(f"client        the digests are equal: {_value_of(result)}")
+        return result
+
     def _run(self, request, via):
         cluster = self._cluster
         cluster.send(request, to=_number(via))
@@ -157,8 +191,14 @@ class Scenario:
             else:
                 assert cluster.now < request.deadline_us + 1_000_000, f"{via} did not respond"
                 cluster.advance(0.1)
-        self.output.append(f"{via} -> client  {_describe(cluster.results[request.id])}")
+        result = cluster.results[request.id]
+        self.output.append(f"{via} -> client  {_describe(result)}")
         cluster.deliver()
+        return result
+
+    def _note(self, line):
+        if self._is_tracing:
+            self.output.append(line)
 
     def _on_message(self, sender, receiver, message):
         is_lost = receiver in self._unreached and sender != receiver
@@ -187,8 +227,12 @@ def _describe(message):
             text = message.status.name.lower()
         case PutResult():
             text = f"ok, acknowledged by {_nodes(message.acked)}"
+        case DigestResult():
+            text = _digest(message.digest)
+        case GetResult(digest=digest) if digest:
+            text = f"{_value_of(message)}, {_digest(digest)}"
         case GetResult():
-            text = "not found" if message.value is None else message.value.decode()
+            text = _value_of(message)
             if message.confidence != Confidence.AGREED:
                 text += f", {Confidence(message.confidence).name.lower()}"
                 text += f" ({message.detail.rule})" if message.detail else ""
@@ -196,6 +240,15 @@ def _describe(message):
             reason = message.outcome or message.code
             text = f"{reason.name.lower().replace('_', ' ')}: {message.message}"
     return text
+
+
+def _value_of(result):
+    return "not found" if result.value is None else result.value.decode()
+
+
+def _digest(digest):
+    """Return the last four hexadecimal digits of a digest."""
+    return f"digest {digest & 0xFFFF:04x}" if digest else "no digest"
 
 
 def _record(record):
