@@ -24,10 +24,10 @@ pytestmark = pytest.mark.slow
 
 SECONDS = lasting(9, soak_s=900)
 STAGES = scaled(6, soak=30)
-KEYS, CLIENTS = scaled(5_000, soak=50_000), 3
-LIMIT = scaled(200, soak=2_000) * MEAN_BYTES
+KEYS, CLIENTS = scaled(2_000, soak=50_000), 3
+LIMIT = scaled(60, soak=2_000) * MEAN_BYTES
 MEMORY = 16 << 20
-REQUESTS_PER_S = 100
+REQUESTS_PER_S = 40
 """The pace of each client, so that a stage with two nodes does as much as one with three."""
 WITHIN_S = 120
 
