@@ -48,9 +48,11 @@ class RequestIdAllocator:
         """
         return self._last
 
-    def next(self, tag: int) -> int:
-        """Return a new request id whose top bits are `tag`, which identifies the sending
-        service.
-        """
+    def advance(self) -> int:
+        """Begin a new sequence number, and return it as `last` will."""
         self._last += 1
-        return tag | self._last & _SEQUENCE_MASK
+        return self._last
+
+    def next(self, tag: int) -> int:
+        """Return a new request id whose top bits are `tag`."""
+        return tag | self.advance() & _SEQUENCE_MASK

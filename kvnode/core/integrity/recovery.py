@@ -21,6 +21,7 @@ the partition's node clock, which would claim that this node has seen the lost v
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
 
 from kvnode.core.jobs.steps import Responses
@@ -76,5 +77,10 @@ def recovered(
         is_complete = is_enough and is_retry and not rule.needs_all
     else:
         is_complete = is_enough or joined != EMPTY
-    is_exhausted = is_retry and bool(readable) and len(statuses) == len(rule.others)
-    return Recovered(joined, is_complete) if is_complete or is_exhausted else None
+    if is_complete or (is_retry and readable and _have_all_responded(rule, statuses)):
+        return Recovered(joined, is_complete)
+    return None
+
+
+def _have_all_responded(rule: RecoveryRule, responders: Collection[NodeNumber]) -> bool:
+    return len(responders) == len(rule.others)

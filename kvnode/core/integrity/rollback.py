@@ -24,7 +24,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -52,10 +52,19 @@ def _replacement(key: StorageKey, data: bytes, replies: Responses) -> Record | N
     for reply in replies.values():
         with suppress(DamagedRecord):
             theirs = decode(key, reply.record) if reply.record else EMPTY
-            is_included = reply.record and is_same_state(sync(theirs, decode(key, data)), theirs)
-            if reply.covers or is_included:
+            if reply.covers or (reply.record and _includes(theirs, decode(key, data))):
                 return theirs
     return None
+
+
+def _includes(theirs: Record, ours: Record) -> bool:
+    return is_same_state(sync(theirs, ours), theirs)
+
+
+def _may_keep(replies: Responses, others: Sequence[NodeNumber]) -> bool:
+    """Return whether replies without a replacement show that a key has not been purged."""
+    is_proven = any(each.status is Status.DONE for each in replies.values())
+    return is_proven or len(replies) == len(others)
 
 
 def _is_crdt(key: StorageKey, data: bytes) -> bool:
@@ -132,4 +141,4 @@ class RollbackCheck(Service):
             return self._replica.replace_unchecked(key, data, theirs)
         if len(replies) < len(asked) or any(each.covers for each in replies.values()):
             return False
-        return asked == others or any(each.status is Status.DONE for each in replies.values())
+        return _may_keep(replies, others)

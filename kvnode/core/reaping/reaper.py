@@ -258,7 +258,7 @@ class Reaper(Service):
         for partition in due:
             self._holdings.closer.close(partition)  # An only replica has no exchange that does it.
         self._requests.cancel()
-        self.expiry.on_requested(self._replica.request_ids.next(0))
+        self.expiry.on_requested(self._replica.request_ids.advance())
         holdings, topology = self._holdings, self._replica.topology
         owned = {*topology.partitions_of(self._replica.number)}
         due = [each for each in due if each in owned]

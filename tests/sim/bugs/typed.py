@@ -77,7 +77,7 @@ def _ignores_hints():
 @mutant("sweep of two replicas", breaks="14-deleted-stays-deleted")
 def _reads_two_replicas():
     """A sweep reads only two replicas."""
-    return [(sweeps, "_replicas", lambda session: 2)]
+    return [(sweeps, "_replicas", lambda session, key: 2)]
 
 
 @mutant("sweep stamps now", breaks="14-member-stays")

@@ -12,4 +12,4 @@ def uncovered_records_are_served() -> list[Place]:
 
 
 def recovery_waits_for_damaged_replicas() -> list[Place]:
-    return [(recovery._Job, "is_exhausted", lambda self: False)]
+    return [(recovery, "_have_all_responded", lambda rule, responders: False)]

@@ -575,8 +575,8 @@ def _any_value_becomes_a_base() -> list[Place]:
 
 
 def _only_a_proven_replica_ends_a_check() -> list[Place]:
-    query = rollback._Query
-    return [(rollback, "_Query", lambda *fields, may_keep: query(*fields, may_keep=False))]
+    may_keep = rollback._may_keep
+    return [(rollback, "_may_keep", lambda replies, others: may_keep(replies, [*others, 0]))]
 
 
 Scenario = Callable[[int], None]

@@ -147,7 +147,7 @@ def _recovery_never_ends() -> list[Place]:
 
 
 def _only_a_node_clock_ends_a_check() -> list[Place]:
-    return [(rollback, "_includes", lambda query, reply: False)]
+    return [(rollback, "_includes", lambda theirs, ours: False)]
 
 
 def _one_full_replica_fails_a_forwarded_write() -> list[Place]:

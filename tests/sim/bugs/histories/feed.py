@@ -447,8 +447,7 @@ def _leave_with_twelve_blocks(bounds):
 
 @finds("copies of any number of blocks")
 def member_leaves_with_more_blocks_than_one_copy_holds():
-    """Each scan is cut short by its bytes, so that a copy fills up in the middle of a scan."""
-    return _leave_with_twelve_blocks({"core READ_BLOCKS": 5, "core SCAN_BYTES": 150})
+    return _leave_with_twelve_blocks({"core READ_BLOCKS": 5})
 
 
 @finds("copies of any number of bytes")
