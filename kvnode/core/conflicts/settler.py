@@ -185,9 +185,14 @@ class Settler(Service):
         keyspace, owners = self._place(key)
         if keyspace is None or rule_for(keyspace, key) is Resolve.SIBLINGS:
             return False
-        if not self._is_settler(owners) or not all(map(self._is_healthy, owners)):
+        if not self._is_settler(owners):
             return False
         agreed = self._agreed.get(key)
+        if not all(map(self._is_healthy, owners)):
+            if agreed is not None and agreed.time_ms:
+                # The wait begins anew, but the retry must not log the losers under another time.
+                self._agreed[key] = agreed._replace(since=self.now, walk=self.walks)
+            return False
         if agreed is None:
             return True
         self._agreed[key] = agreed._replace(walk=self.walks)

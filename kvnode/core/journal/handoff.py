@@ -55,6 +55,11 @@ class _Part(NamedTuple):
     end: int
 
 
+def _copy_limits() -> tuple[int, int]:
+    """Return the most blocks in one copy, and the size from which it takes no further block."""
+    return READ_BLOCKS, DECODED_BYTES
+
+
 class JournalHandoff(Service):
     """Sends this node's journals when it leaves, and stores those of other departing nodes."""
 
@@ -106,10 +111,11 @@ class JournalHandoff(Service):
     def _send(self, part: _Part) -> Steps[bool]:
         """Send an heir the next blocks of a journal, and return whether it has stored them."""
         heir, source, keyspace, after, end = part
-        page = self.store.scan(Family.META, *blocks_after(keyspace.name, after), READ_BLOCKS)
+        most_blocks, most_bytes = _copy_limits()
+        page = self.store.scan(Family.META, *blocks_after(keyspace.name, after), most_blocks)
         blocks, size = list[tuple[int, bytes]](), 0
         for name, block in page.pairs:
-            if size < DECODED_BYTES:
+            if size < most_bytes:
                 blocks.append((last_position(name), block))
                 size += len(block)
         is_all = page.is_last and len(blocks) == len(page.pairs)

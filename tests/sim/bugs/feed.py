@@ -337,18 +337,13 @@ def _store_copies():
     return [(JournalHandoff, "_store", lambda it, copy: store(it, copy._replace(blocks=())))]
 
 
-def _copies_without(bound):
-    """Return a patch with which a departing member ignores one bound on the size of a copy."""
-    return [(handoff, bound, 1 << 40)]
-
-
 @mutant("copies of any number of blocks", breaks="9-turns-are-bounded")
 def _bound_blocks():
     """A departing member sends all small blocks of its journal in one request."""
-    return _copies_without("READ_BLOCKS")
+    return [(handoff, "_copy_limits", lambda: (512, handoff.DECODED_BYTES))]
 
 
 @mutant("copies of any number of bytes", breaks="9-turns-are-bounded")
 def _bound_bytes():
     """A departing member sends large blocks of its journal in one request, whatever their size."""
-    return _copies_without("DECODED_BYTES")
+    return [(handoff, "_copy_limits", lambda: (handoff.READ_BLOCKS, 1 << 40))]
