@@ -17,7 +17,7 @@ from kvnode.browser.key_view import key_view
 from kvnode.core.messages import ErrorCode
 from kvnode.core.scan_messages import ScanDetail
 from kvnode.redis.procedures.driver import Driver
-from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.procedures.steps import Steps, without_use
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Host, NoConnection, Session
 from kvnode.runtime.access.principals import Principal
@@ -74,7 +74,7 @@ class KeyBrowser:
     def _respond(self, caller: Caller, query: str) -> Steps[_Result]:
         self._running += 1
         try:
-            return HTTPStatus.OK, (yield from self._view(caller, parse_query(query)))
+            return HTTPStatus.OK, (yield from without_use(self._view(caller, parse_query(query))))
         except CommandError as error:
             return _STATUSES.get(error.cause, _UNAVAILABLE), {"error": message_of(error)}
         except InvalidOperation as error:
@@ -94,6 +94,7 @@ class KeyBrowser:
             is_authenticated=True,
             keyspace=query.keyspace,
             protocol=3,
+            uses_lists=False,
         )
         match query.view:
             case "keyspaces":

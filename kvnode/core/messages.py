@@ -148,6 +148,8 @@ class ClientGet(NamedTuple):
     """If set, it decides the quorums instead of `r`. Otherwise the read needs r of all replicas."""
     at_ms: int = 0
     """As in `Moment`."""
+    is_use: bool = True
+    """Whether the read counts for the order of eviction."""
 
 
 class ClientDigest(NamedTuple):

@@ -150,6 +150,8 @@ class ClientList(NamedTuple):
     """The level and region, which replace `r`. Without them, any r replicas count."""
     stop: bytes = b""
     """The position at which a page of a keyspace ends although the scan goes on, or empty."""
+    is_use: bool = True
+    """Whether the read counts for the order of eviction."""
 
 
 class ListedKey(NamedTuple):

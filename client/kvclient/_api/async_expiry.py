@@ -1,14 +1,16 @@
 """Reads and renews the TTL of a key in a keyspace or a collection.
 
 `touch` (a TTL update) changes only the expiry time. It never undoes a concurrent put or delete.
+With a time in the past it acts as a delete, so it leaves a tombstone even for an absent key.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 import math
+from time import monotonic
 
-from kvclient._base.ttl import TTL
+from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.commands import Pipeline, request_of, seconds_of_pttl
@@ -20,6 +22,7 @@ from kvclient.errors import KVError, WrongType
 from kvproto.expiry import stored_expiry
 
 _NOTHING_THERE = b"0"
+_SHORTEST_TIMEOUT_S = 0.001
 
 
 class AsyncExpiry(KeyspaceView[AsyncConnection]):
@@ -55,9 +58,21 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         operation = validation.touch(
             self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
         )
-        await self._connection.finish(operation, timeout, self._session)
+        connection, began = self._connection, monotonic()
+        await connection.finish(operation, timeout, self._session)
         require_answer(operation)
-        return operation.shown != _NOTHING_THERE
+        if operation.shown != _NOTHING_THERE:
+            return True
+        took_s = monotonic() - began
+        if isinstance(ttl, ExpiresAt) and 0 < ttl.expires_ms <= connection.wall_ms():
+            # The tombstone invalidates a value that `get_or_set` is computing.
+            delete = validation.delete(
+                self._name, key, w, consistency=consistency, collection=self._collection
+            )
+            left_s = validation.timeout_seconds(timeout, connection.timeout_s) - took_s
+            await connection.finish(delete, max(left_s, _SHORTEST_TIMEOUT_S), self._session)
+            require_answer(delete)
+        return False
 
     async def ttl(
         self,

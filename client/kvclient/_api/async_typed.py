@@ -15,11 +15,11 @@ from functools import partial
 from types import EllipsisType
 
 from kvclient._api.async_keys import AsyncKeys
-from kvclient._api.background import AsyncCompute, async_result_of
+from kvclient._api.background import AsyncCompute
 from kvclient._api.mixins import AsyncTypedItemAccess
 from kvclient._base.ttl import TTL
 from kvclient._calls.formats import Format, T, TypedItems, key_list
-from kvclient._calls.validation import Key, require_callable
+from kvclient._calls.validation import Key
 from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
 from kvclient.results import Latest, WriteResult
 
@@ -96,6 +96,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
     ) -> T:
         """Return a key's decoded value. If the key is absent, one caller computes and stores it.
 
+        A stored value that is not in the view's format counts as absent, and is replaced.
+
         Args:
             key: The key, as str or bytes.
             compute: A function without arguments that returns the value. With asyncio it may return
@@ -106,22 +108,15 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             timeout: Seconds for each request, and for all those that fail together.
 
         Returns:
-            The value as a `get` would decode it, even if this caller has computed it.
+            The value as a `get` would decode it, even if this caller has computed it. A result
+            that the view cannot encode is returned as it is, and is not stored.
 
         Raises:
-            DecodeError: The stored value is not in the view's format.
             KVError: As for the keyspace's `get_or_set`.
         """
-        require_callable("compute", compute)
-
-        async def encoded() -> bytes:
-            return self._format.encode(await async_result_of(compute))
-
-        with self._format.decoding_siblings(key):
-            stored = await self._raw.get_or_set(
-                key, encoded, ttl=ttl, lease=lease, wait=wait, timeout=timeout
-            )
-        return self._format.decode(key, stored)
+        return await self._raw._get_or_set(  # noqa: SLF001 -- its own view
+            self._format, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
+        )
 
     async def put(
         self,

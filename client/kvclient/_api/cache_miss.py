@@ -10,6 +10,9 @@ that check (kvproto.fills), and refuse it if the keyspace has been flushed.
 Nodes reap a record `max_skew_ms` after its timestamp at the earliest. Half of that time is allowed
 for a writer's slow clock, and the miss reads the key at least once within the other half.
 
+A value that is not in the caller's format counts as absent, and its context lets the result
+replace it.
+
 Invariants:
 - In doubt, the result is not stored.
 - The requests that fail delay the caller by one timeout in all.
@@ -19,18 +22,22 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from time import monotonic
+from typing import Generic
 
 from kvclient._api.background import Repeater
 from kvclient._api.lease import Lease
 from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.ttl import Lifetime
-from kvclient._calls import responses
+from kvclient._calls import responses, validation
+from kvclient._calls.computations import CacheKey, is_computing
 from kvclient._calls.connection import Connection
+from kvclient._calls.formats import Format, T
+from kvclient._calls.lock_state import LockState
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.kinds import FILL, GET, optional
 from kvclient._routing.operation import Operation
@@ -38,8 +45,11 @@ from kvclient._sessions.session import Session
 from kvclient.bounds import KEY_BYTES
 from kvclient.errors import (
     CorruptData,
+    DecodeError,
     KVError,
+    LockLost,
     LockTimeout,
+    MultipleValues,
     Overloaded,
     Timeout,
     Unavailable,
@@ -80,8 +90,12 @@ def _optional(step: str, errors: tuple[type[KVError], ...] = (KVError,)) -> Iter
     try:
         yield
     except errors as error:
-        fields = {"step": step, "reason": str(error)}
-        log.warning("get_or_set_degraded: %s failed: %s", step, error, extra=fields)
+        _warn(step, error)
+
+
+def _warn(step: str, error: Exception) -> None:
+    fields = {"step": step, "reason": str(error)}
+    log.warning("get_or_set_degraded: %s failed: %s", step, error, extra=fields)
 
 
 class _Budget:
@@ -114,6 +128,8 @@ class _AsyncComputeLock(Lease):
             connection, keyspace, name, None, ttl=ttl_s, wait=0, renew=True, timeout=timeout
         )
         self._budget = budget
+        self._was_removed = False
+        """Whether the lock vanished before its lease ended, as it does in a flush."""
 
     @property
     def holder(self) -> bytes | None:
@@ -130,8 +146,23 @@ class _AsyncComputeLock(Lease):
             responses.require_answer(operation)
         return operation
 
+    def _write_as_holder(self, build: Callable[[LockState], ConditionalOperation]) -> None:
+        try:
+            super()._write_as_holder(build)
+        except LockLost:
+            self._was_removed |= _now() < self._ends_at
+            raise
 
-class CacheMiss:
+    def release(self) -> None:
+        """Free the lock. It is no error if a flush has removed it already."""
+        try:
+            super().release()
+        except LockLost:
+            if not self._was_removed:
+                raise
+
+
+class CacheMiss(Generic[T]):
     """The steps of one call of `get_or_set`. Only `read` raises errors of the cluster."""
 
     def __init__(
@@ -141,7 +172,11 @@ class CacheMiss:
         name: Name,
         session: Session | None,
         timeout_s: float,
+        value_format: Format[T],
     ) -> None:
+        self._format, self._has_warned_of_format = value_format, False
+        self.cache_key: CacheKey | None = None
+        """Identifies the key across clients, once a read has missed."""
         self._connection, self._session = connection, session
         self._keyspace, self._name = keyspace, name
         self._budget = _Budget(timeout_s)
@@ -156,16 +191,35 @@ class CacheMiss:
         self._checked_at = self._longest_gap_s = 0.0
         """When the latest read that found no write began, and how soon the next one must end."""
 
-    def read(self) -> bytes | None:
-        """Return the key's value, or None if it is absent or cannot be read now."""
+    def read(self) -> tuple[T] | None:
+        """Return the key's value in a tuple, or None if it is absent or cannot be read now."""
         self.may_store, began = False, _now()
         with _optional("read", (CorruptData, Overloaded, Timeout, Unavailable)):
             with self._budget.request() as timeout_s:
                 get = self._get(timeout_s)
-            if (value := responses.value_of(get)) is not None:
-                return value
+            if (found := self._decoded(get)) is not None:
+                return found
             self._note_absence(get, began)
         return None
+
+    def _decode(self, stored: bytes) -> T:
+        name = self._name
+        return self._format.decode(name if isinstance(name, bytes) else name.key, stored)
+
+    def _decoded(self, get: Operation) -> tuple[T] | None:
+        """Return a read's value in a tuple, or None if it is absent or in another format."""
+        try:
+            try:
+                stored = responses.value_of(get)
+            except MultipleValues as multiple:
+                multiple.values = tuple(map(self._decode, multiple.values))
+                raise
+            return None if stored is None else (self._decode(stored),)
+        except DecodeError as error:
+            if not self._has_warned_of_format:
+                self._has_warned_of_format = True
+                _warn("decode", error)
+            return None
 
     def _get(self, timeout_s: float) -> Operation:
         get = Operation(self._keyspace, self._name, GET)
@@ -182,7 +236,9 @@ class CacheMiss:
         if ms_of_hlc(get.timestamp) < now_ms + skew_ms:
             self._floor = max(self._floor, get.timestamp)
         self._generation = connection.topology.generations.get(self._keyspace, 0)
-        self.may_store = self._generation > 0
+        self.cache_key = connection.topology.cluster_id, self._keyspace, self._name
+        # A call from the key's own computation leaves the lock and the storing to the outer call.
+        self.may_store = self._generation > 0 and not is_computing(self.cache_key)
 
     def must_wait(self, lease_s: float) -> bool:
         """Try to take the lock, and return whether another caller holds it."""
@@ -218,7 +274,7 @@ class CacheMiss:
         began = _now()
         get = self._get(timeout_s)
         # A key without any version has no timestamp. Its old tombstone may have been reaped.
-        if get.value is not None or (get.timestamp and get.seen != self._context):
+        if (get.timestamp or get.value is not None) and get.seen != self._context:
             self.may_store = False
         elif (gap_s := _now() - self._checked_at) >= self._longest_gap_s:
             self.may_store = False
@@ -226,20 +282,27 @@ class CacheMiss:
         self._checked_at = max(self._checked_at, began)
         return get
 
-    def store(self, value: bytes, ttl_ms: Lifetime) -> bytes:
+    def store(self, result: T, ttl_ms: Lifetime) -> T:
         """Store a result unless the key has been written. Return the value for the caller."""
+        value: bytes | None
+        try:
+            value = self._format.encode(result)
+            result = self._decode(value)
+        except (TypeError, KVError) as error:
+            _warn("encode", error)
+            value = None
         if not self.may_store:
-            return value
+            return result
         with _optional("store"):
             # A write that the check misses is newer than this, which older nodes depend on.
             timestamp = max(self._connection.wall_ms() << LOGICAL_BITS, self._floor + 1)
             with self._budget.request() as timeout_s:
                 get = self._check(timeout_s)
-            if (found := responses.value_of(get)) is not None:
-                return found
-            if self.may_store:
-                self._fill(value, ttl_ms, timestamp)
-        return value
+            if (found := self._decoded(get)) is not None:
+                return found[0]
+            if value is not None and self.may_store:
+                self._fill(validation.value_bytes(value), ttl_ms, timestamp)
+        return result
 
     def _fill(self, value: bytes, ttl_ms: Lifetime, timestamp: int) -> None:
         fill = Operation(

@@ -16,12 +16,15 @@ from __future__ import annotations
 from datetime import timedelta
 from random import SystemRandom
 from time import monotonic
+from typing import Any, cast
 
 from kvclient._api.background import Compute, result_of, sleep
 from kvclient._api.cache_miss import CacheMiss
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
+from kvclient._calls.computations import computing
 from kvclient._calls.connection import Connection
+from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient.errors import InvalidRequest
@@ -73,9 +76,27 @@ class Caching(KeyspaceView[Connection]):
         Raises:
             InvalidRequest: An argument is invalid.
             PermissionDenied: The user may not read the key.
+            WrongType: The key is a hash, a list or another data type.
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
             KVError: Any other lasting failure of the read, such as an unknown keyspace.
         """
+        value: Any = self._get_or_set(
+            BYTES, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
+        )
+        return cast("bytes", value)
+
+    def _get_or_set(
+        self,
+        value_format: Format[T],
+        key: Key,
+        compute: Compute[T],
+        *,
+        ttl: TTL,
+        lease: float | timedelta,
+        wait: float | timedelta,
+        timeout: float | None,
+    ) -> T:
+        """Run `get_or_set` for values in a format. The text and JSON views call this too."""
         validation.require_callable("compute", compute)
         ttl_ms = validation.ttl_milliseconds(ttl)
         try:
@@ -86,7 +107,7 @@ class Caching(KeyspaceView[Connection]):
         until, pause_s = monotonic() + conditions.wait_seconds(wait), _FIRST_POLL_S
         name = validation.get(self._name, key, None, collection=self._collection).key
         timeout_s = validation.timeout_seconds(timeout, self._connection.timeout_s)
-        miss = CacheMiss(self._connection, self._name, name, self._session, timeout_s)
+        miss = CacheMiss(self._connection, self._name, name, self._session, timeout_s, value_format)
         try:
             # The key is read again under the lock, because the last holder may just have stored it.
             while (found := miss.read()) is None and miss.may_store and not miss.has_lock:
@@ -98,8 +119,10 @@ class Caching(KeyspaceView[Connection]):
                 elif not miss.has_lock:
                     break
             if found is not None:
-                return found
+                return found[0]
             miss.watch()
-            return miss.store(validation.value_bytes(result_of(compute)), ttl_ms)
+            with computing(miss.cache_key):
+                result = result_of(compute)
+            return miss.store(result, ttl_ms)
         finally:
             miss.close()

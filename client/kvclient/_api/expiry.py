@@ -3,13 +3,15 @@
 """Reads and renews the TTL of a key in a keyspace or a collection.
 
 `touch` (a TTL update) changes only the expiry time. It never undoes a concurrent put or delete.
+With a time in the past it acts as a delete, so it leaves a tombstone even for an absent key.
 """
 
 from __future__ import annotations
 
 import math
+from time import monotonic
 
-from kvclient._base.ttl import TTL
+from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
 from kvclient._calls.commands import Pipeline, request_of, seconds_of_pttl
 from kvclient._calls.connection import Connection
@@ -21,6 +23,7 @@ from kvclient.errors import KVError, WrongType
 from kvproto.expiry import stored_expiry
 
 _NOTHING_THERE = b"0"
+_SHORTEST_TIMEOUT_S = 0.001
 
 
 class Expiry(KeyspaceView[Connection]):
@@ -56,9 +59,21 @@ class Expiry(KeyspaceView[Connection]):
         operation = validation.touch(
             self._name, key, w, consistency=consistency, ttl=ttl, collection=self._collection
         )
-        self._connection.finish(operation, timeout, self._session)
+        connection, began = self._connection, monotonic()
+        connection.finish(operation, timeout, self._session)
         require_answer(operation)
-        return operation.shown != _NOTHING_THERE
+        if operation.shown != _NOTHING_THERE:
+            return True
+        took_s = monotonic() - began
+        if isinstance(ttl, ExpiresAt) and 0 < ttl.expires_ms <= connection.wall_ms():
+            # The tombstone invalidates a value that `get_or_set` is computing.
+            delete = validation.delete(
+                self._name, key, w, consistency=consistency, collection=self._collection
+            )
+            left_s = validation.timeout_seconds(timeout, connection.timeout_s) - took_s
+            connection.finish(delete, max(left_s, _SHORTEST_TIMEOUT_S), self._session)
+            require_answer(delete)
+        return False
 
     def ttl(
         self,

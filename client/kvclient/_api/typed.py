@@ -15,12 +15,12 @@ from datetime import timedelta
 from functools import partial
 from types import EllipsisType
 
-from kvclient._api.background import Compute, result_of
+from kvclient._api.background import Compute
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import TypedItemAccess
 from kvclient._base.ttl import TTL
 from kvclient._calls.formats import Format, T, TypedItems, key_list
-from kvclient._calls.validation import Key, require_callable
+from kvclient._calls.validation import Key
 from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
 from kvclient.results import Latest, WriteResult
 
@@ -97,6 +97,8 @@ class TypedKeys(TypedItemAccess[T]):
     ) -> T:
         """Return a key's decoded value. If the key is absent, one caller computes and stores it.
 
+        A stored value that is not in the view's format counts as absent, and is replaced.
+
         Args:
             key: The key, as str or bytes.
             compute: A function without arguments that returns the value. With asyncio it may return
@@ -107,22 +109,15 @@ class TypedKeys(TypedItemAccess[T]):
             timeout: Seconds for each request, and for all those that fail together.
 
         Returns:
-            The value as a `get` would decode it, even if this caller has computed it.
+            The value as a `get` would decode it, even if this caller has computed it. A result
+            that the view cannot encode is returned as it is, and is not stored.
 
         Raises:
-            DecodeError: The stored value is not in the view's format.
             KVError: As for the keyspace's `get_or_set`.
         """
-        require_callable("compute", compute)
-
-        def encoded() -> bytes:
-            return self._format.encode(result_of(compute))
-
-        with self._format.decoding_siblings(key):
-            stored = self._raw.get_or_set(
-                key, encoded, ttl=ttl, lease=lease, wait=wait, timeout=timeout
-            )
-        return self._format.decode(key, stored)
+        return self._raw._get_or_set(  # noqa: SLF001 -- its own view
+            self._format, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
+        )
 
     def put(
         self,

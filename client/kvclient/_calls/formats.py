@@ -15,7 +15,14 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient._base.ttl import TTL
 from kvclient._calls.update_loop import Change, Merge
-from kvclient._calls.validation import Items, Key, key_bytes, require_callable, require_several
+from kvclient._calls.validation import (
+    Items,
+    Key,
+    key_bytes,
+    require_callable,
+    require_several,
+    value_bytes,
+)
 from kvclient.errors import (
     ConditionFailed,
     DecodeError,
@@ -196,5 +203,6 @@ def _dump_json(value: Any) -> bytes:
         return _ENCODER.encode(json.loads(json.dumps(value))).encode()
 
 
+BYTES: Format[Any] = Format("bytes", value_bytes, bytes)
 TEXT: Format[str] = Format("UTF-8 text", _dump_text, bytes.decode)
 JSON: Format[Any] = Format("JSON", _dump_json, json.loads)

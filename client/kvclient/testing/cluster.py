@@ -299,11 +299,13 @@ class Cluster:
 
         Args:
             name: The node's id.
-            metric: The name of an unlabelled metric in /metrics, without `kvnode_` and `_total`.
+            metric: The name of an unlabelled metric in /metrics. The prefix `kvnode_` and the
+                suffix `_total` are optional.
 
         Raises:
             KitError: The node does not respond, or has no such metric.
         """
+        metric = metric.removeprefix("kvnode_").removesuffix("_total")
         node, series = self._node(name), f"kvnode_{quote(metric)}"
         page = node.page(f"/metrics?name[]={series}&name[]={series}_total")
         # The whole page is much slower to render, but a node before 0.4.0 cannot select metrics.

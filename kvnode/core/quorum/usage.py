@@ -14,6 +14,8 @@ from kvnode.core.quorum.internal_requests import INTERNAL
 from kvnode.core.ring.topology import Evict, Keyspace
 from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 
+_ANY_CLIENT = 1
+"""A session other than `INTERNAL`."""
 _UNREPORTED_MAX = 16_384
 """The most keys that wait to be reported. Reads of further keys do not count as use."""
 
@@ -35,16 +37,20 @@ class Usage:
             return
         if not is_part(get.key):
             (self.hits if is_hit else self.misses)[get.keyspace.name] += 1
-        if is_hit:
+        if is_hit and get.is_use:
             self.on_use(session, get.key, get.keyspace)
 
     def on_page(self, session: int, request: ClientList, page: ListResult) -> None:
         """Note the entries that a range read of one collection returns. Other scans are no use."""
         has_one_token = request.span.start[:8] == request.span.end[:8]
-        if has_one_token and request.what in (ScanDetail.KEYS, ScanDetail.ITEMS):
+        if request.is_use and has_one_token and request.what in (ScanDetail.KEYS, ScanDetail.ITEMS):
             for listed in page.listed:
                 if is_entry(listed.key) and not is_member(listed.key):
                     self.on_use(session, listed.key, request.keyspace)
+
+    def on_list_command(self, key: StorageKey, keyspace: Keyspace) -> None:
+        """Note a client's use of a list, whose reads at its home do not count."""
+        self.on_use(_ANY_CLIENT, key, keyspace)
 
     def on_use(self, session: int, key: StorageKey, keyspace: Keyspace) -> None:
         """Note a use of a key that may leave the timestamp of its value unchanged."""

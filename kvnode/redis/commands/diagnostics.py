@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from kvnode.core.users.rights import Role
@@ -9,7 +10,7 @@ from kvnode.redis.commands.key_copies import run_handler
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import READS, Availability, Keys, Order, command
 from kvnode.redis.monitoring.slow_log import ENTRIES_MAX, SLOW_US
-from kvnode.redis.procedures.steps import Steps, execute
+from kvnode.redis.procedures.steps import Steps, execute, without_use
 from kvnode.redis.protocol.arguments import integer, integer_or_none, syntax_error
 from kvnode.redis.protocol.replies import OK, CommandError, Reply, WrongArity
 from kvnode.redis.state.session import Session
@@ -40,7 +41,11 @@ _OWN_LOG = "Each node has its own log. With users, it needs the admin right."
 )  # fmt: skip
 def memory_usage(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Estimate the size of a key."""
-    key, samples = checked(arguments[2]), _samples(arguments[3:])
+    inspector = replace(session, uses_lists=False)
+    return without_use(_estimate_size(inspector, checked(arguments[2]), _samples(arguments[3:])))
+
+
+def _estimate_size(session: Session, key: bytes, samples: int) -> Steps[Reply]:
     if (stored := (yield from execute(header_read(session, key))).value) is None:
         return None
     if (key_type := type_in(stored)) is None:

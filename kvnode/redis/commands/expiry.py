@@ -71,7 +71,7 @@ def pexpireat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def persist(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove a key's TTL."""
     key = checked(arguments[1])
-    found = (yield from find_keys(session, [key])).get(key)
+    found = (yield from find_keys(session, [key], is_use=True)).get(key)
     if found is None or not stored_expiry(found.expires_ms):
         return 0
     return (yield from _touch(session, key, NEVER))
@@ -115,7 +115,10 @@ def _set_expiry(session: Session, arguments: list[bytes], unit: times.Unit) -> S
     now_ms = session.now_ms()
     expires_ms = times.expiry(arguments[0], arguments[2], unit, now_ms, least=INT64_MIN)
     if options or expires_ms <= now_ms:
-        old = (yield from find_keys(session, [key])).get(key)
+        old = (yield from find_keys(session, [key], is_use=True)).get(key)
+        if old is None and expires_ms <= now_ms and set(options) <= {b"LT"}:
+            # The command would delete any value, so it leaves a tombstone as DEL does.
+            yield from execute(Write(session.keyspace, key, Delete()))
         if old is None or not _allows(options, stored_expiry(old.expires_ms), expires_ms):
             return 0
     if expires_ms > now_ms:

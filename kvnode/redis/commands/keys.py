@@ -70,8 +70,13 @@ def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "TOUCH", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences="It is the same as EXISTS.",
 )  # fmt: skip
+def touch(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Mark keys as recently used, and return how many of them exist."""
+    found = yield from find_keys(session, distinct(arguments[1:]), is_use=True)
+    return sum([key in found for key in arguments[1:]])
+
+
 @command("EXISTS", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ)
 def exists(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return how many of the given keys exist."""

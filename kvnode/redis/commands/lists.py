@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from kvnode.core.keys import encode_key
 from kvnode.redis.execution.table import (
     MOVES,
     ONE_KEY,
@@ -362,6 +363,11 @@ def _move(
 
 def _call(session: Session, key: bytes, procedure: Procedure, *arguments: bytes) -> Steps[Any]:
     TypedKey(session, key, KeyType.LIST)  # This checks the key's name.
+    node = session.host.node
+    keyspace = node.replica.topology.keyspace(session.keyspace)
+    if keyspace is not None and keyspace.max_bytes and session.uses_lists:
+        stored = encode_key(keyspace.name, key, generation=keyspace.generation)
+        node.coordinator.usage.on_list_command(stored, keyspace)
     return call_home(session, key, procedure, list(arguments))
 
 

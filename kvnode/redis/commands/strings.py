@@ -152,6 +152,8 @@ def getex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     key, options = checked(arguments[1]), _parse_options(arguments[2:], is_set=False)
     found = yield from execute(Read(session.keyspace, key))
     if found.value is None:
+        if _is_past(session, arguments[0], options):  # It leaves a tombstone, as DEL does.
+            yield from execute(Write(session.keyspace, key, Delete()))
         return None
     value = yield from content(session, key, found.value)
     if unit := UNITS.get(options.ttl):
@@ -162,6 +164,17 @@ def getex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     elif options.ttl and stored_expiry(found.expires_ms):
         yield from execute(Write(session.keyspace, key, Touch(NEVER)))
     return value
+
+
+def _is_past(session: Session, name: bytes, options: _Options) -> bool:
+    """Return whether the options have a valid expiry that has passed."""
+    if (unit := UNITS.get(options.ttl)) is None:
+        return False
+    now_ms = session.now_ms()
+    try:
+        return expiry(name, options.time, unit, now_ms) <= now_ms
+    except CommandError:  # Redis does not check the time if the key is absent.
+        return False
 
 
 # ---- setting ---------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from kvnode.core.latches.requester import Hold
 from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.redis.protocol.replies import CommandError, WrongType
-from kvnode.runtime.clients.requests import Request
+from kvnode.runtime.clients.requests import Read, Request, ScanRequest
 from kvproto.traces import Trace
 from kvproto.typed_keys import WRONG_TYPE
 
@@ -162,6 +162,30 @@ def as_node(command: Steps[T], region: str = "") -> Steps[T]:
         return result
     finally:
         command.close()
+
+
+def without_use(command: Steps[T]) -> Steps[T]:
+    """Run a generator whose reads do not count for the order of eviction, and return its result."""
+    try:
+        step = next(command)
+        while True:
+            if isinstance(step, list):
+                step = _not_as_use(step)
+            elif isinstance(step, AsNode | Traced):
+                step = step._replace(requests=_not_as_use(step.requests))
+            step = yield from _pass_on(step, command)
+    except (StopIteration, _Returned) as done:
+        result: T = done.value
+        return result
+    finally:
+        command.close()
+
+
+def _not_as_use(requests: list[Request]) -> list[Request]:
+    return [
+        each._replace(is_use=False) if isinstance(each, Read | ScanRequest) else each
+        for each in requests
+    ]
 
 
 def together(

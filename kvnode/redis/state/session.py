@@ -291,6 +291,8 @@ class Session:
     """Counts the replies of the innermost wave that is running."""
     is_subscribed: bool = False
     """Whether the connection has any subscription. The broker sets it."""
+    uses_lists: bool = True
+    """Whether reading a list counts for the order of eviction. Its home cannot decide that."""
     may_block: bool = True
     """Whether commands such as BLPOP wait. They do not inside a transaction or a script."""
     waiter: Waiter | None = None

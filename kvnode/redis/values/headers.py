@@ -36,9 +36,9 @@ class Existing(NamedTuple):
     """The stored expiry, or 0 for none."""
 
 
-def header_read(session: Session, key: bytes) -> Read:
+def header_read(session: Session, key: bytes, *, is_use: bool = True) -> Read:
     """Return the request that reads a key of any type."""
-    return Read(session.keyspace, key, with_header=True)
+    return Read(session.keyspace, key, with_header=True, is_use=is_use)
 
 
 def header_in(result: GetResult) -> Header:
@@ -103,20 +103,26 @@ def retire_if_empty(session: Session, key: bytes, now_ms: int = 0) -> Steps[bool
     return True
 
 
-def find_keys(session: Session, keys: Sequence[bytes]) -> Steps[dict[bytes, Existing]]:
+def find_keys(
+    session: Session, keys: Sequence[bytes], *, is_use: bool = False
+) -> Steps[dict[bytes, Existing]]:
     """Return the type and the expiry of each of the keys that exists.
 
     A caller that may only write the keys can use this too. Like a touch, it learns no values.
+    The reads count for the order of eviction only with `is_use`.
 
     Raises:
         CommandError: A read failed.
     """
-    return for_writer(session, keys, _find_keys(session, keys))
+    return for_writer(session, keys, _find_keys(session, keys, is_use=is_use))
 
 
-def _find_keys(session: Session, keys: Sequence[bytes]) -> Steps[dict[bytes, Existing]]:
+def _find_keys(
+    session: Session, keys: Sequence[bytes], *, is_use: bool
+) -> Steps[dict[bytes, Existing]]:
     now_ms, found, probes = session.now_ms(), {}, {}
-    results = yield from read_all([header_read(session, key) for key in keys], keep=_summary)
+    reads = [header_read(session, key, is_use=is_use) for key in keys]
+    results = yield from read_all(reads, keep=_summary)
     for key, result in zip(keys, results, strict=True):
         if result.value is not None:
             key_type = type_in(result.value)

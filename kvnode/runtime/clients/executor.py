@@ -216,7 +216,7 @@ class _Preparer:
         return self._validator.build_get(
             op_id, keyspace, request.key, request.collection, request.r, self._deadline_us,
             request.context, b"", request.explain, 0, scope, request.with_header,
-            request.moment.at_ms,
+            request.moment.at_ms, request.is_use,
         )  # fmt: skip
 
     def _write(self, op_id: int, request: Write) -> ClientWrite:

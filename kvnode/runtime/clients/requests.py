@@ -33,6 +33,8 @@ class Read(NamedTuple):
     """Whether to return a typed key's header in `detail`, instead of a wrong-type error."""
     consistency: str = ""
     region: str = ""
+    is_use: bool = True
+    """Whether the read counts for the order of eviction."""
     moment: Moment = PRESENT
     """It is the last field of each kind of request that has it."""
 
@@ -149,6 +151,8 @@ class ScanRequest(NamedTuple):
     region: str = ""
     end_token: int = 0
     """A page of a keyspace ends before this token, unless it is 0."""
+    is_use: bool = True
+    """Whether the read counts for the order of eviction."""
 
 
 class ScanResult(NamedTuple):

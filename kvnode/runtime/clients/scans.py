@@ -69,6 +69,7 @@ def build_scan(
     return ClientList(
         op_id, keyspace, span, what, r, limit, deadline_us, request.is_bare,
         scope=scope if validator.topology.is_multi_region else None, stop=stop,
+        is_use=request.is_use,
     )  # fmt: skip
 
 

@@ -154,7 +154,7 @@ class Validator:
             op_id, keyspace, request.key, request.collection, request.r, self.deadline(0),
             request.context, b"", request.explain, 0,
             self.scope(keyspace, request.consistency, request.region, request.r),
-            request.with_header,
+            request.with_header, is_use=request.is_use,
         )  # fmt: skip
         if not self.authorize([get], failures):
             raise InvalidOperation(failures[0].message, failures[0].code)
@@ -163,7 +163,7 @@ class Validator:
     def build_get(
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, r: int,
         deadline_us: Instant, context: bytes, watermark: bytes, explain: bool, direct_epoch: int,
-        scope: Scope | None = None, with_header: bool = False, at_ms: int = 0,
+        scope: Scope | None = None, with_header: bool = False, at_ms: int = 0, is_use: bool = True,
     ) -> ClientGet:  # fmt: skip
         """Check the fields of a read, and return the core's operation.
 
@@ -181,7 +181,7 @@ class Validator:
                 raise InvalidOperation(str(exc)) from exc
         return _new(ClientGet, (
             op_id, stored_key, keyspace, r or keyspace.r, deadline_us, seen, watermark, explain,
-            direct_epoch, context, with_header, scope, at_ms,
+            direct_epoch, context, with_header, scope, at_ms, is_use,
         ))  # fmt: skip
 
     def build_write(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import threading
@@ -11,6 +12,7 @@ from contextlib import ExitStack
 import pytest
 import redis
 
+from kvclient import AsyncClient, ExpiresAt
 from kvclient.testing import Cluster
 from tests.support.processes.nodes import environment, until, wait_for_topology
 
@@ -60,13 +62,18 @@ INVALIDATIONS = {
     "UNLINK": (lambda _, resp, key: resp.unlink(key), None),
     "GETDEL": (lambda _, resp, key: resp.getdel(key), None),
     "script": (lambda _, resp, key: resp.eval("redis.call('DEL', KEYS[1])", 1, key), None),
+    "EXPIRE": (lambda _, resp, key: resp.expire(key, 0), None),
+    "PEXPIREAT LT": (lambda _, resp, key: resp.pexpireat(key, 1, lt=True), None),
+    "GETEX": (lambda _, resp, key: resp.getex(key, pxat=1), None),
+    "SET GET": (lambda _, resp, key: resp.set(key, b"new", pxat=1, get=True), None),
+    "touch": (lambda other, _, key: other.touch(key, ttl=ExpiresAt(1)), None),
     "INCR": (lambda _, resp, key: resp.incr(key), b"1"),
     "FLUSHDB": (lambda _, resp, _key: resp.flushdb(), None),
 }
 
 
 @pytest.mark.parametrize("name", INVALIDATIONS)
-def test_a_write_during_the_computation_stands(trio, name):
+def test_a_write_during_the_computation_stands(trio, name, caplog):
     invalidate, expected = INVALIDATIONS[name]
     url = f"redis://{trio.seeds.split(',')[0]}"
     with trio.client(timeout=60) as db, trio.client(timeout=60) as other:
@@ -82,6 +89,37 @@ def test_a_write_during_the_computation_stands(trio, name):
         assert db.get_or_set(name, lambda: b"fresh") == other.get(name) == b"fresh"
         other.put(name, b"later")
         assert db.get(name) == b"later"
+    assert "was lost" not in caplog.text
+
+
+def test_a_value_in_another_format_is_replaced_unless_it_is_invalidated(trio):
+    with trio.client(timeout=60) as db:
+        view = db.as_json()
+        db.put("pickled", b"\x80")
+        assert view.get_or_set("pickled", lambda: db.delete("pickled") and 1) == 1
+        assert db.get("pickled") is None
+        db.put("pickled", b"\x80")
+        assert view.get_or_set("pickled", lambda: 2) == view.get("pickled") == 2
+
+
+def test_a_computation_requests_its_own_key_through_other_clients(trio):
+    async def main():
+        async with (
+            AsyncClient(trio.seeds, timeout=60) as db,
+            AsyncClient(trio.seeds, timeout=60) as other,
+        ):
+
+            def innermost():
+                return blocking.get_or_set("nested", lambda: b"in", wait=3_600)
+
+            async def compute():
+                return await other.get_or_set("nested", innermost, wait=3_600) + b"-out"
+
+            assert await db.get_or_set("nested", compute, lease=3_600) == b"in-out"
+
+    with trio.client(timeout=60) as blocking:
+        asyncio.run(main())
+        assert blocking.get("nested") == b"in-out"
 
 
 def test_siblings_and_collections_keep_only_the_invalidation(trio):

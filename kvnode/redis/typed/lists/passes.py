@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from itertools import groupby
 
-from kvnode.redis.procedures.steps import Steps, sleep
+from kvnode.redis.procedures.steps import Steps, sleep, without_use
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import FIRST, LAST, after, claim_in, offset_of
 from kvnode.redis.state.list_memory import ListMemory, Watch
@@ -50,7 +50,7 @@ def start_pass(session: Session, key: bytes, memory: ListMemory) -> None:
     """Start a pass in the background, unless one is running."""
     if memory.passing is None:
         memory.passing = asyncio.Event()
-        session.host.spawn(patiently(session.host, _run(session, key, memory.passing)))
+        session.host.spawn(without_use(patiently(session.host, _run(session, key, memory.passing))))
 
 
 def items_among(

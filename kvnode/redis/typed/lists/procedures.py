@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages import Failure, Outcome
-from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute
+from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute, without_use
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
@@ -56,15 +56,27 @@ def _on_list(
                     if writes:
                         home.after_change()
 
-        return home_procedure(reads=not writes, repeatable=repeatable)(procedure)
+        run = procedure if writes else _as_no_use(procedure)
+        return home_procedure(reads=not writes, repeatable=repeatable)(run)
 
     return register
+
+
+def _as_no_use(procedure: Procedure) -> Procedure:
+    """Keep a read out of the order of eviction. Only the caller's node knows whether it is use."""
+
+    @wraps(procedure)
+    def run(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
+        return without_use(procedure(session, key, arguments))
+
+    return run
 
 
 # ---- reading ---------------------------------------------------------------------------------
 
 
 @home_procedure(reads=True)
+@_as_no_use
 def list_has_items(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
     """Return 1 if the list has an item, and otherwise 0. Claims do not count.
 

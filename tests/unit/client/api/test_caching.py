@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from contextvars import Context, copy_context
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -21,7 +22,7 @@ from tests.support.fakes.registers import LOSE_RESPONSE, REFUSE, START_MS, Regis
 class Nodes(Registers):
     """Adds plain reads and writes. A key's context is the number of its latest write."""
 
-    max_skew_ms, topology = 60_000, SimpleNamespace(generations={"default": 1})
+    max_skew_ms, topology = 60_000, SimpleNamespace(cluster_id=b"c", generations={"default": 1})
 
     def __init__(self):
         super().__init__()
@@ -147,7 +148,7 @@ def test_an_error_of_compute_is_raised_and_frees_the_lock(nodes, cache, error):
 
 def test_a_waiter_takes_over_after_the_lease_and_the_late_caller_keeps_its_value(nodes, cache):
     def stalled():
-        assert cache.get_or_set("k", lambda: b"new") == b"new"
+        assert Context().run(cache.get_or_set, "k", lambda: b"new") == b"new"
         return b"stale"
 
     assert cache.get_or_set("k", stalled, lease=3) == cache.get("k") == b"new"
@@ -159,7 +160,10 @@ def test_a_value_that_outlasts_its_lease_is_stored_if_the_key_is_still_absent(no
 
 
 def test_a_waiter_computes_when_its_wait_runs_out(nodes, cache):
-    assert cache.get_or_set("k", lambda: cache.get_or_set("k", lambda: b"v", wait=2)) == b"v"
+    def other_caller():
+        return Context().run(cache.get_or_set, "k", lambda: b"v", wait=2)
+
+    assert cache.get_or_set("k", other_caller) == b"v"
     assert nodes.now == pytest.approx(2)
 
 
@@ -204,3 +208,46 @@ def test_compute_must_be_a_function(cache):
     for keys in (cache, cache.as_text()):
         with pytest.raises(TypeError, match="compute must be a function"):
             keys.get_or_set("k", "value")
+
+
+def test_a_value_in_another_format_is_replaced_with_one_warning(nodes, cache, caplog):
+    nodes.write(b"k", b"\x80pickle")
+    assert cache.as_json().get_or_set("k", lambda: 1) == 1
+    assert cache.get("k") == b"1"
+    assert [each.step for each in caplog.records] == ["decode"]
+
+
+@pytest.mark.parametrize(("written", "result"), [(None, 1), (b"2", 2), (b"\x80", 1)])
+def test_replacing_a_value_in_another_format_undoes_no_write(nodes, cache, written, result):
+    nodes.write(b"k", b"\x80")
+    assert cache.as_json().get_or_set("k", lambda: nodes.write(b"k", written) or 1) == result
+    assert cache.get("k") == written
+
+
+@pytest.mark.parametrize("result", [{1, 2}, math.nan, "\ud800"], ids=ascii)
+def test_a_result_that_cannot_be_encoded_is_returned_with_a_warning(cache, result, caplog):
+    for keys in (cache, cache.as_text(), cache.as_json()):
+        assert keys.get_or_set("k", lambda: result) is result
+    assert cache.get("k") is None
+    assert [each.step for each in caplog.records] == ["encode"] * 3
+
+
+def test_a_computation_that_requests_its_own_key_does_not_wait(nodes, cache):
+    view = kvclient.Keyspace(nodes, "default", None).as_text()
+    result = cache.get_or_set("k", lambda: view.get_or_set("k", lambda: "in").encode() + b"-out")
+    assert result == cache.get("k") == b"in-out"
+    assert nodes.now == 0
+
+
+def test_a_task_that_outlives_a_computation_stores_its_own_result(nodes, cache):
+    contexts = []
+    cache.get_or_set("k", lambda: contexts.append(copy_context()) or b"old")
+    nodes.write(b"k", None)
+    assert contexts[0].run(cache.get_or_set, "k", lambda: b"new") == cache.get("k") == b"new"
+
+
+def test_a_lost_lock_is_logged_only_if_its_lease_ran_out(nodes, cache, caplog):
+    cache.get_or_set("flushed", lambda: nodes.keys.clear() or b"v")
+    assert not caplog.records
+    cache.get_or_set("slow", lambda: nodes.sleep(20) or b"v")
+    assert [each.step for each in caplog.records] == ["release"]
