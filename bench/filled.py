@@ -18,7 +18,7 @@ from random import Random
 from bench import usage
 from kvnode.bench.workload import key_at, thread_of, values
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.node_clock import NodeClock

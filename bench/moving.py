@@ -37,7 +37,7 @@ from kvnode.bench.results import RunResults
 from kvnode.bench.workload import Job
 from kvnode.cli.changes.new_nodes import NewNodes
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.core.integrity.scrub import FIRST_US
+from kvnode.core.jobs.integrity.scrub import FIRST_US
 from kvnode.core.ring.topology import Durability
 from kvnode.runtime.settings.config import NodeConfig
 

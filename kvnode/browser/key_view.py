@@ -12,8 +12,8 @@ from kvnode.browser.documents import (
     sibling_preview,
 )
 from kvnode.browser.members import members
-from kvnode.core.messages import Detail, GetResult
-from kvnode.core.quorum.explain import name_dot
+from kvnode.core.messages.events import Detail, GetResult
+from kvnode.core.requests.quorum.explain import name_dot
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.redis.procedures.steps import Steps, execute

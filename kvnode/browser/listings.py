@@ -14,8 +14,8 @@ from kvnode.browser.documents import (
     placement,
     sibling_preview,
 )
-from kvnode.core.scan_messages import ScanDetail
-from kvnode.core.users.rights import Role
+from kvnode.core.messages.scans import ScanDetail
+from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps, execute, wait
 from kvnode.redis.state.session import Session
 from kvnode.runtime.admin.conflicts import Conflicts

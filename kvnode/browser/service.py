@@ -14,8 +14,8 @@ from http import HTTPStatus
 from kvnode.browser import listings
 from kvnode.browser.documents import Json, Query, message_of, parse_query
 from kvnode.browser.key_view import key_view
-from kvnode.core.messages import ErrorCode
-from kvnode.core.scan_messages import ScanDetail
+from kvnode.core.messages.events import ErrorCode
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.redis.procedures.driver import Driver
 from kvnode.redis.procedures.steps import Steps, without_use
 from kvnode.redis.protocol.replies import CommandError

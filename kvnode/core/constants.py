@@ -160,7 +160,7 @@ it also serves other clients, and per turn (which then takes a millisecond or tw
 """
 SLICE_TREE_CHECK = 256
 """From this many examined records on, the other owners confirm a slice of a keyspace from their
-hash trees (kvnode.core.scan.tree_check). A smaller slice is read about as fast.
+hash trees (kvnode.core.requests.scan.tree_check). A smaller slice is read about as fast.
 """
 SLICE_BYTES = 1 << 18
 """The maximum bytes of records that a scan's coordinator requests from owners at a time. A single
@@ -198,7 +198,7 @@ COLD_READERS = 4
 
 AHEAD_MAX = 4 * COLD_READERS
 """The maximum number of results that reader threads have computed in advance for large values and
-that the event loop has not used yet (kvnode.core.precompute).
+that the event loop has not used yet (kvnode.core.base.precompute).
 """
 
 TURN_BYTES = 4 << 20

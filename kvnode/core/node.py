@@ -20,36 +20,27 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import TypeVar, assert_never
 
-from kvnode.core.background import Background
-from kvnode.core.background_messages import (
+from kvnode.core.base.batch import WriteBatch
+from kvnode.core.base.local_store import LocalStore, ScanFunction
+from kvnode.core.base.request_ids import CLIENT_SCAN_TAG, TAG_MASK
+from kvnode.core.constants import SERVED_US, SERVICE_DELAY_US
+from kvnode.core.jobs.background import Background
+from kvnode.core.jobs.conflicts.restoring import restore
+from kvnode.core.jobs.eviction.evictor import EVICTION_DELAY_US
+from kvnode.core.jobs.journal.responder import JournalResponder
+from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
+from kvnode.core.keys import StorageKey
+from kvnode.core.membership.liveness.active_peers import ActivePeers, PeerChange
+from kvnode.core.membership.liveness.clock_skew import ClockSkews
+from kvnode.core.membership.paxos.enabling import ConditionalWritesSwitch
+from kvnode.core.membership.paxos.proposal import Proposal
+from kvnode.core.membership.paxos.proposer import Proposer
+from kvnode.core.messages.background import (
     BackgroundRequests,
     BackgroundResponses,
     SpaceReport,
 )
-from kvnode.core.batch import WriteBatch
-from kvnode.core.conditional.acceptor import KeyAcceptor
-from kvnode.core.conditional.eligibility import Eligibility
-from kvnode.core.conflicts.restoring import restore
-from kvnode.core.constants import SERVED_US, SERVICE_DELAY_US
-from kvnode.core.eviction.evictor import EVICTION_DELAY_US
-from kvnode.core.features import FeatureLevel, PeerLevels
-from kvnode.core.feed.coordinator import FeedCoordinator
-from kvnode.core.feed.local_requests import LocalRequests
-from kvnode.core.feed_calls import ChangesAbandoned, ClientChanges
-from kvnode.core.handoff.fallback import Fallback
-from kvnode.core.handoff.hints import Hints
-from kvnode.core.jobs.failures import JobFailures
-from kvnode.core.jobs.request_tags import job_of_request
-from kvnode.core.jobs.runner import Runner
-from kvnode.core.jobs.steps import Tick
-from kvnode.core.journal.responder import JournalResponder
-from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
-from kvnode.core.keys import StorageKey
-from kvnode.core.latches.requester import Latches
-from kvnode.core.liveness.active_peers import ActivePeers, PeerChange
-from kvnode.core.liveness.clock_skew import ClockSkews
-from kvnode.core.local_store import LocalStore, ScanFunction
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     ConflictsRestored,
     Event,
@@ -76,28 +67,37 @@ from kvnode.core.messages import (
     TopologyChanged,
     WriteKind,
 )
-from kvnode.core.paxos.enabling import ConditionalWritesSwitch
-from kvnode.core.paxos.proposal import Proposal
-from kvnode.core.paxos.proposer import Proposer
-from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.quorum.refusals import CLOCK_IS_OFF
-from kvnode.core.rebalance.rebalancer import DiskUsage
+from kvnode.core.messages.feed import ChangesAbandoned, ClientChanges
+from kvnode.core.messages.journal import JournalRequest, JournalResponse, JournalWake
+from kvnode.core.messages.scans import ClientLists, SliceRequest
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.replica.fallback import Fallback
 from kvnode.core.replica.hash_trees import HashTrees
+from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.journal_origin import JournalOrigin
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.space import REPORT_INTERVAL_US, Space
-from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK
+from kvnode.core.requests.conditional.acceptor import KeyAcceptor
+from kvnode.core.requests.conditional.eligibility import Eligibility
+from kvnode.core.requests.feed.coordinator import FeedCoordinator
+from kvnode.core.requests.feed.local_requests import LocalRequests
+from kvnode.core.requests.latches.requester import Latches
+from kvnode.core.requests.quorum.coordinator import Coordinator
+from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
+from kvnode.core.requests.scan.coordinator import ScanCoordinator
+from kvnode.core.requests.scan.slices import SliceReader
+from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
-from kvnode.core.scan.coordinator import ScanCoordinator
-from kvnode.core.scan.slices import SliceReader
-from kvnode.core.scan_messages import ClientLists, SliceRequest
 from kvnode.core.settings import Limits
+from kvnode.core.tasks.failures import JobFailures
+from kvnode.core.tasks.request_tags import job_of_request
+from kvnode.core.tasks.runner import Runner
+from kvnode.core.tasks.steps import Tick
 from kvnode.core.turns.misrouted_writes import reject_misrouted
 from kvnode.core.turns.prefetch import PrefetchPlanner
 from kvnode.core.versions.hlc import HybridClock

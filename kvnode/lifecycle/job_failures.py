@@ -13,8 +13,8 @@ import os
 import traceback
 from pathlib import Path
 
-from kvnode.core.jobs.failures import JobFailed, JobFailure, JobFailures, JobName, after_failure
 from kvnode.core.node import Node
+from kvnode.core.tasks.failures import JobFailed, JobFailure, JobFailures, JobName, after_failure
 from kvnode.runtime.clock import now_us
 
 log = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ voting, and a cluster whose nodes have all restarted can register their new ids 
 
 from __future__ import annotations
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
-from kvnode.core.paxos.recovery import RECOVERY
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.membership.paxos.acceptor import BALLOT, VOTER, Acceptor
+from kvnode.core.membership.paxos.recovery import RECOVERY
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.settings import Limits
 from kvnode.runtime.peers.identity import TOPOLOGY, is_identity_key

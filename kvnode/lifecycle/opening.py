@@ -21,9 +21,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from kvnode.core.eviction.memory import reclaimable_bytes
+from kvnode.core.jobs.eviction.memory import reclaimable_bytes
+from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
 from kvnode.core.node import Node
-from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.lifecycle.cluster_key import ClusterKey
 from kvnode.lifecycle.job_failures import inherited_failures

@@ -182,7 +182,7 @@ def _open_more_files() -> None:
 async def _run_until_stopped(
     server: object, folder: DataDirectory, text: str, drain_s: float
 ) -> int:
-    from kvnode.core.jobs.failures import JobFailed  # noqa: PLC0415
+    from kvnode.core.tasks.failures import JobFailed  # noqa: PLC0415
     from kvnode.lifecycle.job_failures import record_failure  # noqa: PLC0415
     from kvnode.lifecycle.server import Server  # noqa: PLC0415
     from kvnode.lifecycle.store_completeness import note_failed_sync  # noqa: PLC0415

@@ -15,17 +15,17 @@ from pathlib import Path
 import grpc
 
 from kvnode.browser.service import KeyBrowser
-from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Failure,
     NodeNumber,
     PeerMessage,
     Result,
     SessionId,
 )
+from kvnode.core.messages.feed import ChangesResult
+from kvnode.core.messages.scans import ListResult
 from kvnode.core.node import Node
-from kvnode.core.scan_messages import ListResult
 from kvnode.lifecycle.cluster_key import ClusterKey
 from kvnode.lifecycle.grpc_server import SERVICES, make_server
 from kvnode.lifecycle.opening import (

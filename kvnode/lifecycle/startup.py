@@ -19,30 +19,30 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.features import PeerLevels
-from kvnode.core.handoff.hints import Hints
-from kvnode.core.integrity.rollback import UNCHECKED
-from kvnode.core.jobs.failures import JobFailures
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.log_shares import Share, log_shares
+from kvnode.core.jobs.integrity.rollback import UNCHECKED
+from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
 from kvnode.core.keys import Partition
-from kvnode.core.log_shares import Share, log_shares
-from kvnode.core.messages import NodeNumber
+from kvnode.core.membership.paxos.acceptor import BALLOT, VOTER, Acceptor
+from kvnode.core.membership.paxos.proposer import Proposer
+from kvnode.core.membership.paxos.recovery import RECOVERY
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
-from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
-from kvnode.core.paxos.proposer import Proposer
-from kvnode.core.paxos.recovery import RECOVERY
-from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.fences import FENCES
 from kvnode.core.replica.hash_trees import trees_of
+from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.journal_format import STATE, STATE_END
 from kvnode.core.replica.journal_origin import ORIGIN, JournalOrigin
 from kvnode.core.replica.live_bytes import TOTALS, TOTALS_END
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.paxos_marks import PaxosMarks, marks_key
 from kvnode.core.replica.record_count import RECORDS
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import FIRST_EPOCH, Member, NodeId, Topology
 from kvnode.core.settings import Limits
+from kvnode.core.tasks.failures import JobFailures
 from kvnode.lifecycle.store_completeness import Marker, judge
 from kvnode.runtime.clock import wall_ms as this_wall_ms
 from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, known_peers, on_loop

@@ -5,7 +5,7 @@ the machine has not rebooted since, because the page cache then kept the rest. O
 partitions become *unproven*. That mark is durable: a later clean stop does not clear it, only
 anti-entropy with the other replicas does (kvnode.core.replica.proofs). If the store was damaged,
 one batch sets the mark, deletes the node clock and requests the check for rolled-back records
-(kvnode.core.integrity.rollback). The damage is then no longer reported.
+(kvnode.core.jobs.integrity.rollback). The damage is then no longer reported.
 
 An acknowledged write must also be on one of the replicas that a read asks. An edit to cluster.toml
 can break that, if it lowers r, or raises w so that only newer writes reached more replicas. This
@@ -22,8 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.integrity.rollback import UNCHECKED
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.jobs.integrity.rollback import UNCHECKED
 from kvnode.core.replica.proofs import UNPROVEN, mark_all_unproven
 from kvnode.core.ring.topology import Durability, Keyspace, Topology
 from kvnode.storage.damage import add_damage

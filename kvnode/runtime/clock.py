@@ -2,7 +2,8 @@
 
 `now_us` never goes back and is for measuring durations. `wall_ms` may jump, so it never orders
 events by itself; the core's hybrid clock does that. It is the machine's clock plus a correction
-(kvnode.core.liveness.cluster_time). Tests can skew the machine's clock (kvnode.lifecycle.faults).
+(kvnode.core.membership.liveness.cluster_time). Tests can skew the machine's clock
+(kvnode.lifecycle.faults).
 
 The parts of the runtime that the simulator runs get their time and timers from a `Clock`. A real
 node passes a `LoopClock`, and the simulator passes a clock with virtual time.
@@ -15,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
 
 
 class _Wall:

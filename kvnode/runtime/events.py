@@ -8,15 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kvnode.core.background_messages import (
+from kvnode.core.constants import TURN_OPERATIONS
+from kvnode.core.messages.background import (
     SETTLE_REQUESTS,
     SETTLE_RESPONSES,
     BackgroundRequests,
     BackgroundResponses,
 )
-from kvnode.core.constants import TURN_OPERATIONS
-from kvnode.core.journal_messages import JournalRequest, JournalResponse, JournalWake
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     ClientWrite,
     Event,
@@ -34,9 +33,10 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     Resume,
 )
+from kvnode.core.messages.journal import JournalRequest, JournalResponse, JournalWake
+from kvnode.core.messages.scans import SliceRequest, SliceResponse
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
-from kvnode.core.scan_messages import SliceRequest, SliceResponse
 
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientWrite)
 """The message types of requests from peers, in the order of the fields of `PeerRequests`."""

@@ -32,8 +32,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from kvnode.core.constants import FLUSH_MS_MOST, FLUSH_SHARE
-from kvnode.core.messages import ReplicaWriteReply
-from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.messages.events import ReplicaWriteReply
+from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
 from kvnode.runtime.memory_budget import MemoryBudget
 

@@ -11,7 +11,8 @@ Invariants:
 - An operation waits at most `read_wait_s` for another operation's record to be read from disk.
 - If the store is stalled or the disk is full, the batch is retried and all later turns wait. After
   `failover_ms` the node turns clients and peers away, so that they use other nodes.
-- The node also turns them away while a sync or a read hangs (kvnode.core.liveness.disk_stall).
+- The node also turns them away while a sync or a read hangs
+  (kvnode.core.membership.liveness.disk_stall).
 - Any other storage error stops the node. So does a corrupt block, but a turn that met it in a point
   read still completes and abstains for those keys (kvnode.lifecycle.serve rebuilds the store).
 
@@ -27,16 +28,13 @@ from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import Protocol, TypeVar
 
-from kvnode.core.backlog import Backlog
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import COLD_KEYS_MAX, INBOX_EVENTS_MAX
-from kvnode.core.feed_calls import ChangesResult
-from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import StorageKey
-from kvnode.core.liveness.clock_skew import NEWS_MS
-from kvnode.core.liveness.cluster_time import ClusterTime
-from kvnode.core.liveness.disk_stall import DiskStall
-from kvnode.core.messages import (
+from kvnode.core.membership.liveness.clock_skew import NEWS_MS
+from kvnode.core.membership.liveness.cluster_time import ClusterTime
+from kvnode.core.membership.liveness.disk_stall import DiskStall
+from kvnode.core.messages.events import (
     Event,
     Failure,
     Instant,
@@ -48,8 +46,11 @@ from kvnode.core.messages import (
     SessionId,
     SyncedUpTo,
 )
+from kvnode.core.messages.feed import ChangesResult
+from kvnode.core.messages.scans import ListResult
 from kvnode.core.node import Node, Turn
-from kvnode.core.scan_messages import ListResult
+from kvnode.core.tasks.failures import JobName
+from kvnode.core.turns.backlog import Backlog
 from kvnode.core.turns.precompute import precompute
 from kvnode.runtime.clock import Clock, LoopClock
 from kvnode.runtime.clock import now_us as now_us

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any, TypeVar
 
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.ring.topology import (
     DEFAULT_REGION,
     FIRST_EPOCH,
@@ -33,7 +34,6 @@ from kvnode.core.ring.topology import (
     Transfer,
     TransferStage,
 )
-from kvnode.core.users.rights import Right, Role, User
 from kvproto import kv_pb2
 
 _Message = TypeVar("_Message", bound=Any)

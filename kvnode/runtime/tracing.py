@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import compress
 from typing import Any, NamedTuple, Protocol
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     Failure,
     ReplicaRead,

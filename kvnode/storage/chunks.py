@@ -35,7 +35,7 @@ from contextlib import suppress
 from struct import Struct
 from typing import Any, NamedTuple
 
-from kvnode.core.batch import Change, Family, Range
+from kvnode.core.base.batch import Change, Family, Range
 from kvnode.core.constants import SCAN_BYTES
 from kvnode.storage.port import CHUNK_REFERENCE, Found, StorageError
 from kvnode.storage.rocks import CHUNKS, RocksStore

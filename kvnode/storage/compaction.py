@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from kvnode.core.batch import Change, Family
+from kvnode.core.base.batch import Change, Family
 from kvnode.storage import compaction_policy
 from kvnode.storage.port import BEHIND_ALL, StorageStalled
 

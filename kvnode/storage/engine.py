@@ -25,7 +25,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.storage.chunks import ChunkedStore
 from kvnode.storage.damage import forget_damage, known_damage, note_damage

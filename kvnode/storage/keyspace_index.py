@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
-from kvnode.core.batch import is_end
+from kvnode.core.base.batch import is_end
 from kvnode.core.constants import SCAN_BYTES
 
 Pairs: TypeAlias = list[tuple[bytes, bytes]]
@@ -129,7 +129,7 @@ class KeyspaceIndex:
 
         Returns:
             All records that were read, including those of other keyspaces. The scan ends by the
-            same rule as any other; see `kvnode.core.batch.is_end`.
+            same rule as any other; see `kvnode.core.base.batch.is_end`.
         """
         gap = bytes(min(BUCKETS, 1 + _SEEK_RECORDS * BUCKETS // max(1, total)))
         marks = self._existing_map(keyspace)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from kvnode.core.batch import Change, Family, Range, WriteBatch
+from kvnode.core.base.batch import Change, Family, Range, WriteBatch
 from kvnode.core.constants import MEMORY_ENTRY_BYTES, SCAN_BYTES
 from kvnode.storage.block_map import Block, BlockMap
 from kvnode.storage.port import (

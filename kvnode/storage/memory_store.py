@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from threading import Lock
 
-from kvnode.core.batch import Change, Family, WriteBatch
+from kvnode.core.base.batch import Change, Family, WriteBatch
 from kvnode.core.constants import MEMORY_ENTRY_BYTES
 from kvnode.core.replica.tombstones import key_in
 from kvnode.storage.durable import write_file

@@ -34,7 +34,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NewType, Protocol, TypeAlias
 
-from kvnode.core.batch import Change, Family, Range, StoreError, WriteBatch, is_end
+from kvnode.core.base.batch import Change, Family, Range, StoreError, WriteBatch, is_end
 
 Position = NewType("Position", int)
 """A write's sequence number, counted from 1 since the engine was opened. 0 means no write yet."""
@@ -117,7 +117,7 @@ class Reader(Protocol):
         empty.
 
         The scan holds the GIL, so it stops early, after at least one pair, once the pairs reach
-        SCAN_BYTES. `kvnode.core.batch.is_end` shows whether the range is exhausted. If not,
+        SCAN_BYTES. `kvnode.core.base.batch.is_end` shows whether the range is exhausted. If not,
         continue from the last key plus a zero byte, or in reverse with the last key as `end`.
 
         `keyspace` is a hint for scans of records: the caller needs only the records stored under

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import COLD_READERS, TURN_BYTES
 from kvnode.storage.port import Found
 from kvnode.storage.rocks import BLOB_BYTES

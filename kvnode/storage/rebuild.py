@@ -8,8 +8,8 @@
 The rebuild keeps every readable entry, and every record whose checksum is valid. It drops the node
 clock, which would make lost records look superseded, and the Merkle trees, which would hide their
 loss. The index of open conflicts is recreated from the records. The tombstone index is recreated
-later with the trees (kvnode.core.antientropy.tree_rebuild). If the store cannot be opened at all,
-it is set aside and the new one is empty.
+later with the trees (kvnode.core.jobs.antientropy.tree_rebuild). If the store cannot be opened at
+all, it is set aside and the new one is empty.
 
 Invariants:
 - Everything in the new store was really written at some time. The store reports itself as damaged
@@ -34,9 +34,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from kvnode.core.batch import Family, WriteBatch, is_end
+from kvnode.core.base.batch import Family, WriteBatch, is_end
+from kvnode.core.jobs.keyspace_cleanup import CLEANED
 from kvnode.core.keys import StorageKey
-from kvnode.core.keyspace_cleanup import CLEANED
 from kvnode.core.replica.journal_format import JOURNAL
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import is_open

@@ -20,7 +20,7 @@ from typing import Any
 
 import rocksdict
 
-from kvnode.core.batch import Change, Family, Range
+from kvnode.core.base.batch import Change, Family, Range
 from kvnode.core.constants import SCAN_BYTES
 from kvnode.storage.compaction import MERGED_FROM, Compactor
 from kvnode.storage.compaction_policy import COLLECT_LEAST, COLLECT_OLDEST

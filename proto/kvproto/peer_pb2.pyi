@@ -301,7 +301,7 @@ Global___PeerFrame: _TypeAlias = PeerFrame  # noqa: Y015
 
 @_typing.final
 class LatchBatch(_message.Message):
-    """The latch traffic of one frame (kvnode.core.latches.table)."""
+    """The latch traffic of one frame (kvnode.core.requests.latches.table)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -657,7 +657,7 @@ class Hello(_message.Message):
     """Release 0.2.0 reads these two flags instead of `feature_level`, and sends both. Release 0.1.0 sends neither."""
     counts: _builtins.bool
     feature_level: _builtins.int
-    """See kvnode.core.features. 0 from releases up to 0.2.0."""
+    """See kvnode.core.ring.features. 0 from releases up to 0.2.0."""
     in_memory: _builtins.bool
     """The sender loses its data when it restarts. Not sent before 0.5.0."""
     @_builtins.property
@@ -722,7 +722,7 @@ class Heartbeat(_message.Message):
     @_builtins.property
     def agreed_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In a reply: the times that the sender has seen a majority of the clocks show, advanced to the present.
-        See kvnode.core.liveness.clock_skew. Releases up to 0.4.0 neither send nor read them.
+        See kvnode.core.membership.liveness.clock_skew. Releases up to 0.4.0 neither send nor read them.
         """
 
     @_builtins.property
@@ -969,7 +969,7 @@ class Forwards(_message.Message):
 
     @_builtins.property
     def at_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For the writes of Redis commands (kvnode.core.moment). Both are empty if the frame has none. Releases before 0.5.0
+        """For the writes of Redis commands (kvnode.core.base.moment). Both are empty if the frame has none. Releases before 0.5.0
         ignore them.
         """
 
@@ -1391,7 +1391,7 @@ Global___ExchangeTells: _TypeAlias = ExchangeTells  # noqa: Y015
 
 @_typing.final
 class JournalFilter(_message.Message):
-    """The change feed reads journals with these messages. kvnode.core.journal_messages explains their fields."""
+    """The change feed reads journals with these messages. kvnode.core.messages.journal explains their fields."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -19,7 +19,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from kvnode.core.batch import Family, WriteBatch, is_end
+from kvnode.core.base.batch import Family, WriteBatch, is_end
 from kvnode.core.constants import SCAN_BYTES
 from kvnode.core.keys import encode_key, keyspace_of
 from kvnode.storage import engine as rocks_engine

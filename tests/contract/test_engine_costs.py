@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.storage.block_map import BLOCK_KEYS
 from kvnode.storage.engine import open_engine

@@ -18,15 +18,15 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.background_messages import (
+from kvnode.core.constants import FRAME_OPERATIONS_MAX, RECORD_BYTES_MAX
+from kvnode.core.keys import Partition
+from kvnode.core.messages.background import (
     BackgroundRequests,
     BackgroundResponses,
     KeysRequest,
     KeysResponse,
 )
-from kvnode.core.constants import FRAME_OPERATIONS_MAX, RECORD_BYTES_MAX
-from kvnode.core.keys import Partition
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Event,
     Instant,
     PeerDown,

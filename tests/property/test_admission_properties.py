@@ -1,4 +1,4 @@
-"""Properties of kvnode.core.quorum.admission for any order of arrivals and completions."""
+"""Properties of kvnode.core.requests.quorum.admission for any order of arrivals and completions."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.messages import ClientGet, ClientOps, Instant, SessionId
-from kvnode.core.quorum.admission import QUANTUM, Admission, AdmissionDecision
+from kvnode.core.messages.events import ClientGet, ClientOps, Instant, SessionId
+from kvnode.core.requests.quorum.admission import QUANTUM, Admission, AdmissionDecision
 from kvproto.concurrency import INITIAL_LIMIT
 from tests.unit.core.builders import at, get
 

@@ -1,4 +1,4 @@
-"""Properties of kvnode.core.backlog for events of any size and arrival order."""
+"""Properties of kvnode.core.turns.backlog for events of any size and arrival order."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core import backlog
+from kvnode.core.turns import backlog
 from tests.support.core.backlog import ROOM, BacklogRig, gets, ids, puts
 
 pytestmark = pytest.mark.slow

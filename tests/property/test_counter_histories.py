@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvnode.core.messages import ClientWrite, Instant
+from kvnode.core.messages.events import ClientWrite, Instant
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Dot, Record, check
 from kvnode.core.versions.merge import accept, merge_hint, prune, sync
 from kvnode.core.versions.types.counter import COUNTER

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import PeerMessage, ReplicaWrite
+from kvnode.core.messages.events import PeerMessage, ReplicaWrite
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot, covers, find
 from kvnode.core.versions.merge import put, sync

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.key_ranges import keys_of
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientWrite, Instant, ReplicaWrite, ReplicaWriteReply
+from kvnode.core.messages.events import ClientWrite, Instant, ReplicaWrite, ReplicaWriteReply
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import AppliedWrite, Replica
-from kvnode.core.scan.slices import sliced_py
+from kvnode.core.requests.key_ranges import keys_of
+from kvnode.core.requests.scan.slices import sliced_py
 from kvnode.core.versions.context import (
     ForgedContext,
     open_context,

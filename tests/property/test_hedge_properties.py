@@ -1,4 +1,6 @@
-"""Properties of kvnode.core.quorum.hedging: the budget holds for any order of reads and hedges."""
+"""Properties of kvnode.core.requests.quorum.hedging: the budget holds for any order of reads and
+hedges.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.quorum.hedging import Hedging
+from kvnode.core.requests.quorum.hedging import Hedging
 from kvnode.core.settings import Limits
 
 pytestmark = pytest.mark.slow

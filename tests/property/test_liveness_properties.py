@@ -1,4 +1,6 @@
-"""Properties of kvnode.core.liveness.detector: state changes are rare and always have a cause."""
+"""Properties of kvnode.core.membership.liveness.detector: state changes are rare and always have a
+cause.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.liveness.detector import FailureDetector
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import Instant
+from kvnode.core.membership.liveness.detector import FailureDetector
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.messages.events import Instant
 from kvnode.core.settings import Limits
 from tests.support.core.heartbeats import MINUTE_US, Pair
 from tests.support.scale import scaled

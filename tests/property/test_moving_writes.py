@@ -15,11 +15,9 @@ from random import Random
 
 import pytest
 
-from kvnode.core.batch import Family
-from kvnode.core.handoff.fallback import Fallback
-from kvnode.core.handoff.hints import Hints, hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
     Failure,
@@ -34,13 +32,15 @@ from kvnode.core.messages import (
     SessionId,
     Status,
 )
-from kvnode.core.quorum import routes
-from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.replication import Replication
-from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.replica.fallback import Fallback
+from kvnode.core.replica.hints import Hints, hint_key
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.quorum import routes
+from kvnode.core.requests.quorum.coordinator import Coordinator
+from kvnode.core.requests.quorum.operations import Operations
+from kvnode.core.requests.quorum.replication import Replication
+from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.settings import Limits

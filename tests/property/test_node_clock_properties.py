@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
 from kvnode.core.replica.node_clock import ClockReport, NodeClock

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from kvnode.core.messages import Instant
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
+from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import CreateKeyspace
 from tests.support.core.proposals import propose, voting_cluster
 from tests.support.seeds import derive, run_seed

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientWrite, ReplicaWrite, WriteKind
+from kvnode.core.messages.events import ClientWrite, ReplicaWrite, WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Resolve

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvnode.core.rebalance.steps import due, is_moving
+from kvnode.core.jobs.rebalance.steps import due, is_moving
 from kvnode.core.ring.changes import (
     AddNode,
     Change,

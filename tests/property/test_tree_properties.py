@@ -1,6 +1,6 @@
 """Properties of hash trees and their rebuild, compared with a full scan of the records.
 
-The code under test is kvnode.core.replica.hash_trees and kvnode.core.antientropy.tree_rebuild.
+The code under test is kvnode.core.replica.hash_trees and kvnode.core.jobs.antientropy.tree_rebuild.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.antientropy.tree_rebuild import TreeRebuild
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.local_store import Page
+from kvnode.core.jobs.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
-from kvnode.core.local_store import Page
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import record, version

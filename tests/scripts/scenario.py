@@ -9,11 +9,9 @@ from collections import Counter
 from functools import cached_property
 
 from kvclient._routing.direct_reads import DigestMatch
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import decode_hint, hint_record, split_hint_key
-from kvnode.core.jobs.failures import JobName
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientDigest,
     ClientOps,
     ClientWrite,
@@ -27,7 +25,9 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     Status,
 )
+from kvnode.core.replica.hints import decode_hint, hint_record, split_hint_key
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.tasks.failures import JobName
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN
 from kvnode.core.versions.record import decode

@@ -25,7 +25,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
 from kvnode.core.keys import Partition
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import AppliedChange, Keyspace
 from kvnode.core.settings import Limits
 from tests.sim.checks.handing_on import drain_a_voter

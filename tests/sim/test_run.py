@@ -10,9 +10,9 @@ from itertools import count, filterfalse, islice
 
 import pytest
 
-from kvnode.core.conditional.round import Round
 from kvnode.core.keys import encode_key
 from kvnode.core.node import Node
+from kvnode.core.requests.conditional.round import Round
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs.planted import planted

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from kvclient.testing.probes import lack
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage import chunks
 from kvnode.storage.engine import RocksEngine, open_engine
 from kvnode.storage.port import Engine, Position, scan_all

@@ -138,8 +138,8 @@ def test_branch_coverage_is_summed_per_component() -> None:
         return {"summary": summary, "missing_branches": left}
 
     covered = ("write_op", "replication", "routes", "operations")
-    coverage = {f"kvnode/core/quorum/{name}.py": module(25, 25) for name in covered}
-    coverage["kvnode/core/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
+    coverage = {f"kvnode/core/requests/quorum/{name}.py": module(25, 25) for name in covered}
+    coverage["kvnode/core/requests/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
     lines, is_good = branches.judge({"files": coverage})
     (line,) = [line for line in lines if "of write:" in line]
     assert (

@@ -2,7 +2,7 @@
 
 The first replica returns the value, and the others return a digest of their record. Each replica
 answers only for its own record, and only if a coordinator would count that answer towards r
-(kvnode.core.quorum.direct).
+(kvnode.core.requests.quorum.direct).
 
     sent --the first replica chose to coordinate the read itself--> finished
       |---r digests are equal-------------------------------------> finished

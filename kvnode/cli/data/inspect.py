@@ -14,7 +14,7 @@ from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import LocalNode
 from kvnode.cli.errors import FAILED, CommandError, UsageError, nearest
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.versions.dvvset import Context, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode

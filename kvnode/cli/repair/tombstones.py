@@ -1,7 +1,7 @@
 """`kvnode why-not-reaped`: shows why each replica still stores a deleted key's tombstone.
 
-If a node does not respond, it is named and the exit status is 1. kvnode.core.reaping.reaper decides
-when a tombstone can be removed.
+If a node does not respond, it is named and the exit status is 1. kvnode.core.jobs.reaping.reaper
+decides when a tombstone can be removed.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Runs background work as tasks, and handles its exceptions."""
+"""The work that a node does on its own initiative. `background` creates all of it."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Instant,
     Outbox,
     PeerRequests,

@@ -20,9 +20,9 @@ from collections.abc import Mapping, Sequence
 
 import mmh3
 
+from kvnode.core.base.local_store import Page
 from kvnode.core.constants import RUNS_MAX, SUMMED_MAX
 from kvnode.core.keys import StorageKey, sort_part_at
-from kvnode.core.local_store import Page
 from kvnode.core.replica.leaves import fingerprint_of_any
 
 RUN = 2_048

@@ -9,7 +9,7 @@ entry shows which value lost to which, and is enough to restore the losing value
 written before the loser is removed from its record, so after a crash a conflict that is still
 unresolved can have entries too.
 
-The conflict log never exceeds its share of the store (kvnode.core.log_shares). Its counts of
+The conflict log never exceeds its share of the store (kvnode.core.base.log_shares). Its counts of
 entries and bytes are exact, except that an entry can be counted twice if it is logged again much
 later.
 """
@@ -20,10 +20,10 @@ import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.log_shares import Share
 from kvnode.core.constants import LOGGED_NAMES_MAX
 from kvnode.core.keys import StorageKey, is_member, is_storage_key
-from kvnode.core.log_shares import Share
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote, find
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, encode

@@ -2,8 +2,8 @@
 
 Such a write only raises the watermark in the key's header. The members at or under the watermark
 stay in the store until they are swept, but must not count towards a size limit. A header that
-changes in this way therefore has its members read once (kvnode.core.recount), and the resulting
-tally follows all later changes.
+changes in this way therefore has its members read once (kvnode.core.jobs.recount), and the
+resulting tally follows all later changes.
 
 Invariants:
 - A tally covers exactly the key's members before its cursor.

@@ -30,7 +30,7 @@ import struct
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import TREE_RING, TREE_STEP
 from kvnode.core.keys import GENERATION_MARK, Partition, StorageKey, keyspace_of
 from kvnode.core.replica.chunk_digests import ChunkDigests

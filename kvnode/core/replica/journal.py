@@ -1,7 +1,7 @@
 """The journal: this node's list of the keys that have changed, from which the change feed is read.
 
-Only keyspaces with a feed are journaled. kvnode.core.journal serves the entries, removes old ones,
-adds those for values that expire, and hands them to other members when this one leaves.
+Only keyspaces with a feed are journaled. kvnode.core.jobs.journal serves the entries, removes old
+ones, adds those for values that expire, and hands them to other members when this one leaves.
 
 Invariants:
 - An entry is in the same write batch as the change that it reports.
@@ -17,8 +17,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
-from kvnode.core.batch import Change, Family, WriteBatch
-from kvnode.core.journal_messages import JournalSource
+from kvnode.core.base.batch import Change, Family, WriteBatch
+from kvnode.core.base.log_shares import UNLIMITED
 from kvnode.core.keys import (
     CACHE_LOCK_AT,
     CACHE_LOCK_MARK,
@@ -27,7 +27,7 @@ from kvnode.core.keys import (
     is_part,
     sort_part_at,
 )
-from kvnode.core.log_shares import UNLIMITED
+from kvnode.core.messages.journal import JournalSource
 from kvnode.core.replica.journal_format import (
     KEYSPACE_STATE,
     NODE_STATE,
@@ -152,7 +152,7 @@ class Journal:
     def __init__(self, clock: HybridClock) -> None:
         self.origin = JournalOrigin()
         self.share = UNLIMITED
-        """The limit on `size`, which kvnode.core.journal.trimming enforces."""
+        """The limit on `size`, which kvnode.core.jobs.journal.trimming enforces."""
         self.end = 0
         """The last position that earlier turns have used."""
         self.written_turn = 0
@@ -240,7 +240,7 @@ class Journal:
             return None
         return self.keyspaces.get(key[8 : key.index(0, 8)])
 
-    # ---- copies of other members' journals (kvnode.core.journal.handoff) -----------------
+    # ---- copies of other members' journals (kvnode.core.jobs.journal.handoff) -----------------
 
     def copy_of(self, source: JournalSource) -> KeyspaceJournal | None:
         """Return this node's copy of another member's journal, if it has one."""
@@ -336,7 +336,7 @@ class Journal:
             self.add(key, state := state_fingerprint(key, data, self.expired_until))
             self._expired[key, state] = _expired_at(key, data, expiries, self.expired_until)
 
-    # ---- timers (kvnode.core.journal.expiry) ---------------------------------------------
+    # ---- timers (kvnode.core.jobs.journal.expiry) ---------------------------------------------
 
     def advance_time(self, wall_ms: int) -> None:
         """Set the time up to which the next expiry scan goes."""

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import cast
 
-from kvnode.core.journal_messages import JournalEntry, JournalSource
 from kvnode.core.keys import StorageKey
+from kvnode.core.messages.journal import JournalEntry, JournalSource
 
 JOURNAL = b"journal/"
 """The prefix of all of the journal's keys."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Container
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.replica.journal_format import JOURNAL
 from kvnode.core.ring.topology import Topology
 

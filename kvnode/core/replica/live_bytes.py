@@ -3,9 +3,9 @@
 kvnode.core.replica.record_sizes defines what a record counts. Tombstones, expired values and the
 members that a typed key has left behind do not count, although they stay in the store for a while.
 
-The counts are in memory. kvnode.core.recount builds them from the records after each start, and
-when a keyspace gets a limit. Only a keyspace's total is stored, as an estimate for that time. It is
-in Family.META:
+The counts are in memory. kvnode.core.jobs.recount builds them from the records after each start,
+and when a keyspace gets a limit. Only a keyspace's total is stored, as an estimate for that time.
+It is in Family.META:
 
     "live bytes " | stored keyspace name -> u64 total
 
@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import MEMORY_ENTRY_BYTES
 from kvnode.core.keys import Partition, StorageKey, is_member, partition_of_key
 from kvnode.core.replica.dead_members import DeadMembers, header_of

@@ -34,7 +34,7 @@ from typing import NamedTuple
 
 import mmh3
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
 from kvnode.core.ring.topology import FIRST_EPOCH

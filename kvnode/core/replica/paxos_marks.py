@@ -21,7 +21,7 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.versions.paxos_note import BALLOT_BYTES, NO_BALLOT, Ballot, make_ballot
 

@@ -18,7 +18,7 @@ import struct
 from collections.abc import Sequence
 from math import log
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 
 RECORDS = b"records"
 _KEPT = struct.Struct("<QQ")

@@ -7,9 +7,9 @@ unresolved (open) conflicts. A record that is written but not yet synced to disk
 
 Invariants:
 - A record that cannot be read, or fails its checksums, is never treated as absent. It is reported
-  for repair (kvnode.core.integrity.damaged).
+  for repair (kvnode.core.jobs.integrity.damaged).
 - A CRDT record that damage may have rolled back is unreadable too, until it has been checked
-  (kvnode.core.integrity.rollback).
+  (kvnode.core.jobs.integrity.rollback).
 - Records, indexes, hash trees, the journal and the node clock change in one batch.
 - Every change is reported to the `observers` (kvnode.core.replica.observers).
 - A record without versions is never stored. The node clock still covers the superseded versions, so
@@ -22,9 +22,10 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Set
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.precompute import Precomputed
+from kvnode.core.base.request_ids import RequestIdAllocator
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
-from kvnode.core.precompute import Precomputed
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
@@ -36,7 +37,6 @@ from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, reaped_of
 from kvnode.core.replica.unsynced import UnsyncedKeys
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Durability, Topology
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version
 from kvnode.core.versions.merge import prune
@@ -147,7 +147,7 @@ class RecordStore:
         """
         self.unchecked: dict[Partition, bytes] = {}
         """For each partition that damage may have rolled back, the key from which its CRDT records
-        have not been checked yet (kvnode.core.integrity.rollback).
+        have not been checked yet (kvnode.core.jobs.integrity.rollback).
         """
         self._records: dict[StorageKey, bytes | None] = {}
         self._reaped: dict[StorageKey, bytes | None] = {}

@@ -1,7 +1,7 @@
 """The replica role: applies clients' writes, and merges the records that other nodes send.
 
 This module holds the rules that decide a key's new record. kvnode.core.replica.record_store stores
-the result, and kvnode.core.handoff.fallback handles the keys that this node does not replicate.
+the result, and kvnode.core.replica.fallback handles the keys that this node does not replicate.
 
 Invariants:
 - A merge never overwrites: it keeps every version that the other record has not superseded.
@@ -18,11 +18,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, assert_never
 
-from kvnode.core.codes import NEW_WRITES
+from kvnode.core.base.codes import NEW_WRITES
+from kvnode.core.base.request_ids import RequestIdAllocator, is_client_request
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT
-from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     Instant,
     NodeNumber,
@@ -47,7 +47,7 @@ from kvnode.core.replica.record_store import UnreadableRecord as UnreadableRecor
 from kvnode.core.replica.sibling_limit import check_share, limit_siblings, log_given_up
 from kvnode.core.replica.space import Space
 from kvnode.core.replica.tombstones import superseded, without_live_states
-from kvnode.core.request_ids import RequestIdAllocator, is_client_request
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.duplicates import drop_duplicates

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from kvnode.core.batch import WriteBatch
+from kvnode.core.base.batch import WriteBatch
 from kvnode.core.constants import SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, keyspace_of
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of

@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Set
 from enum import IntEnum
 
-from kvnode.core.background_messages import SpaceReport
-from kvnode.core.features import FeatureLevel, PeerLevels
-from kvnode.core.messages import ErrorCode, Instant, NodeNumber, Outbox
+from kvnode.core.messages.background import SpaceReport
+from kvnode.core.messages.events import ErrorCode, Instant, NodeNumber, Outbox
 from kvnode.core.replica.live_bytes import LiveBytes
+from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, majority, write_quorums
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Evict, Keyspace, Topology

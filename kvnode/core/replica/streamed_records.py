@@ -10,7 +10,7 @@ is not stored.
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import Instant, ReplicaWrite, Status, WriteKind
+from kvnode.core.messages.events import Instant, ReplicaWrite, Status, WriteKind
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.paxos_note import is_proposal

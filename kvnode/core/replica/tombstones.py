@@ -12,15 +12,15 @@ The due time, in ms since 1970, is when the record holds nothing but tombstones 
 No storage key has 00 after its token, so a partition's queue is ordered by time and precedes its
 traces, and the reaper reads only the part that is due.
 
-A CRDT such as a counter needs cleanup before it can be purged (kvnode.core.reaping.cleanup). Its
-due time is that of the cleanup plus `CLEANUP`, so these entries form a second queue behind the
+A CRDT such as a counter needs cleanup before it can be purged (kvnode.core.jobs.reaping.cleanup).
+Its due time is that of the cleanup plus `CLEANUP`, so these entries form a second queue behind the
 first. Releases up to 0.2.0 never find them due.
 
 Node clocks guarantee that no version covered by a tombstone can return. Two kinds of write escape
 that guarantee: an older put without a context that only fallback nodes acknowledged during a
 network partition, and a retry of a covered write under a different version id. So the batch that
 purges a record also stores its trace. The trace is kept until every other member has reported that
-it holds no hint for this node (kvnode.core.reaping.reaped_expiry).
+it holds no hint for this node (kvnode.core.jobs.reaping.reaped_expiry).
 
 Stores of release 0.1.0 have `storage key -> u64 due time` instead of the queue. The reaper converts
 those entries.
@@ -32,7 +32,7 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import CRDT_TOMBSTONE_MS
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
 from kvnode.core.versions.duplicates import (
@@ -68,9 +68,9 @@ class ReapedRecord(NamedTuple):
     write supersedes all versions with older timestamps.
     """
     request_id: int
-    """This node's latest background request number (kvnode.core.request_ids) when the record was
-    purged. The entry is kept until every member has reported, in response to a later request, that
-    it holds no hints for this node.
+    """This node's latest background request number (kvnode.core.base.request_ids) when the record
+    was purged. The entry is kept until every member has reported, in response to a later request,
+    that it holds no hints for this node.
     """
     names: bytes = b""
     """The write ids of the purged record's versions, and of the writes that those versions had

@@ -49,8 +49,9 @@ class Ballot(NamedTuple):
     topology: bytes = b""
     """The encoded topology."""
     recovers: bool = False
-    """Whether this ballot belongs to a recovery from a lost majority (kvnode.core.paxos.recovery).
-    If so, `epoch` holds the number of earlier recoveries (the generation) instead of an epoch.
+    """Whether this ballot belongs to a recovery from a lost majority
+    (kvnode.core.membership.paxos.recovery). If so, `epoch` holds the number of earlier recoveries
+    (the generation) instead of an epoch.
     """
     base: bytes = b""
     """In a PROMISED reply during a quorum recovery, the newest topology that the sender knows,

@@ -87,7 +87,7 @@ class NameVoter(NamedTuple):
 
 
 class Expel(NamedTuple):
-    """Declares the data of an absent member in memory void (kvnode.core.rebalance.expulsion)."""
+    """Voids the data of an absent member in memory (kvnode.core.jobs.rebalance.expulsion)."""
 
     number: int
     voter: int

@@ -20,6 +20,7 @@ from kvnode.core.ring.assignment.components import by_region
 from kvnode.core.ring.assignment.ownership import Owners
 from kvnode.core.ring.assignment.placement import any_smaller, place_nested
 from kvnode.core.ring.assignment.regions import assign_regions
+from kvnode.core.ring.rights import User, users_by_name
 from kvnode.core.ring.types import DEFAULT_REGION as DEFAULT_REGION
 from kvnode.core.ring.types import VACANT, PreferenceList, moved_up
 from kvnode.core.ring.types import AppliedChange as AppliedChange
@@ -40,7 +41,6 @@ from kvnode.core.ring.types import Resolve as Resolve
 from kvnode.core.ring.types import TargetReplicas as TargetReplicas
 from kvnode.core.ring.types import Transfer as Transfer
 from kvnode.core.ring.types import TransferStage as TransferStage
-from kvnode.core.users.rights import User, users_by_name
 
 CLUSTER_ID_BYTES: Final = 16
 PLANNED_EPOCH: Final = 0
@@ -98,7 +98,9 @@ class Topology:
     users: tuple[User, ...] = ()
     """The users, ordered by name. The user `admin` is listed only if it has been changed."""
     has_conditional_writes: bool = False
-    """Whether conditional writes are enabled (kvnode.core.paxos.enabling). It is never reset."""
+    """Whether conditional writes are enabled (kvnode.core.membership.paxos.enabling). It is never
+    reset.
+    """
     departed: tuple[JournalEnd, ...] = ()
     """The journal ends of the members that left most recently, in order. Lost members have none."""
     regions: tuple[Region, ...] = ()

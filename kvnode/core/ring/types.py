@@ -122,11 +122,12 @@ class Member:
     """The id of the data directory (store id) with which this member may vote in Paxos.
 
     It changes when the member may have lost its Paxos state, for example with its disk; see
-    kvnode.core.paxos. 0 stands for the data directory that it had when the cluster was created.
+    kvnode.core.membership.paxos. 0 stands for the data directory that it had when the cluster was
+    created.
     """
     is_expelled: bool = False
     """Whether this member's data is void, because it runs in memory and was away for too long
-    (kvnode.core.rebalance.expulsion). It keeps its partitions and its vote.
+    (kvnode.core.jobs.rebalance.expulsion). It keeps its partitions and its vote.
     """
 
     @property
@@ -188,7 +189,8 @@ class Keyspace:
     ttl_s: int | None = None
     durability: Durability = Durability.FSYNC
     isolate_commands: bool = True
-    """Whether Redis commands take latches at their keys' replicas (kvnode.core.latches)."""
+    """Whether Redis commands take latches at their keys' replicas (kvnode.core.requests.latches).
+    """
     feed_s: int = 0
     """The seconds for which the change feed retains changes, or 0 if there is no feed."""
     feed_since: int = 0

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, assert_never
 
 from kvnode.core.constants import KEY_BYTES_MAX, RIGHTS_MAX, USERS_MAX
 from kvnode.core.ring.errors import InvalidChange, UnknownName
-from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, users_by_name
+from kvnode.core.ring.rights import ADMINISTRATOR, Right, Role, User, users_by_name
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 """A valid user name. It must be safe in certificates, file names and `name:password`."""

@@ -1,3 +1,1 @@
-"""Steps that prepare an iteration of the node's loop (a turn): choosing the keys to fetch,
-precomputing results for large values, and rejecting misrouted writes.
-"""
+"""Prepares a turn: chooses the records to fetch, and defers the events that do not fit."""

@@ -1,20 +1,20 @@
 """Rejects writes for keys that this node no longer replicates.
 
 After a keyspace's n is lowered, a node can still own a partition without replicating that keyspace
-in it. The cleanup of such a partition runs once (kvnode.core.keyspace_cleanup), so a write that was
-in flight meanwhile would stay forever. The node replies REFUSED_EPOCH, and the sender continues
-with the current replicas.
+in it. The cleanup of such a partition runs once (kvnode.core.jobs.keyspace_cleanup), so a write
+that was in flight meanwhile would stay forever. The node replies REFUSED_EPOCH, and the sender
+continues with the current replicas.
 
 A write from a sender with a newer topology is accepted, because this node may replicate the key in
 that topology. Writes for partitions that the node does not own at all need no check here, since
-kvnode.core.antientropy.former_replica searches for those periodically.
+kvnode.core.jobs.antientropy.former_replica searches for those periodically.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.core.messages import Outbox, PeerRequests, ReplicaWriteReply, Status
+from kvnode.core.messages.events import Outbox, PeerRequests, ReplicaWriteReply, Status
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.record import Encoded
 

@@ -1,8 +1,8 @@
 """Uses a reader thread to compute the checksums and merges of large values before the node's loop
 needs them.
 
-The results go into a cache (kvnode.core.precompute). Nothing is decided here, and no other state
-changes.
+The results go into a cache (kvnode.core.base.precompute). Nothing is decided here, and no other
+state changes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientOps, Event, PeerRequests, Resume
+from kvnode.core.messages.events import ClientOps, Event, PeerRequests, Resume
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.record import (
     DamagedRecord,

@@ -9,21 +9,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvnode.core.background_messages import BackgroundRequests
-from kvnode.core.codes import NEW_WRITES
-from kvnode.core.conditional.round import Phase
-from kvnode.core.handoff.fallback import Fallback
-from kvnode.core.handoff.hints import hint_key
-from kvnode.core.jobs.supervisor import Supervisor
+from kvnode.core.base.codes import NEW_WRITES
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.background import BackgroundRequests
+from kvnode.core.messages.events import (
     ClientOps,
     Event,
     PeerReplies,
     PeerRequests,
     Resume,
 )
-from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.replica.fallback import Fallback
+from kvnode.core.replica.hints import hint_key
+from kvnode.core.requests.conditional.round import Phase
+from kvnode.core.requests.quorum.coordinator import Coordinator
+from kvnode.core.tasks.supervisor import Supervisor
 
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 

@@ -1,7 +1,7 @@
 /* C versions of the hottest functions, for records with one version and contexts without single dots.
 
    The Python definitions are in kvnode.core.writes, kvnode.core.replica.replica,
-   kvnode.core.versions.record, kvnode.core.versions.context and kvnode.core.scan.slices. Each function here
+   kvnode.core.versions.record, kvnode.core.versions.context and kvnode.core.requests.scan.slices. Each function here
    returns exactly the same result, or None (False for is_valid) to leave the case to Python.
    _fast_record.pyi documents the arguments.
 
@@ -628,7 +628,7 @@ static PyObject *open_context(PyObject *module, PyObject *const *args, Py_ssize_
     return result;
 }
 
-/* ---- slices of the store, for scans (kvnode.core.scan.slices) ---- */
+/* ---- slices of the store, for scans (kvnode.core.requests.scan.slices) ---- */
 
 enum { TOKEN = 8, UNDECIDED = 1 };
 static const char HIDDEN[] = "\0\xffkvnode.part\0\xff";  /* as in kvnode.core.keys */

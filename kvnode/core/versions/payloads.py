@@ -1,8 +1,8 @@
 """Chooses a payload when replicas hold different bytes under the same version id (dot).
 
 The payload that most replicas hold wins, and a tie goes to the greater payload, so every node
-reaches the same result in any order. kvnode.core.integrity.disputes explains how replicas can come
-to differ in this way.
+reaches the same result in any order. kvnode.core.jobs.integrity.disputes explains how replicas can
+come to differ in this way.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """A client's write operations (put, delete, increment, touch, join), as pure functions of a record.
 
 The module `operation` defines the interface, and `put`, `increment`, `touch` and `join`
-implement it. kvnode.core.quorum.write_coordinator runs the operations.
+implement it. kvnode.core.requests.quorum.write_coordinator runs the operations.
 """

@@ -1,7 +1,7 @@
 """The conditional operation: a linearizable read or write of one key.
 
 It shares the header, validation, admission and forwarding of all writes. Its record is not computed
-by `apply` on any coordinator, though, but decided by Paxos (kvnode.core.conditional).
+by `apply` on any coordinator, though, but decided by Paxos (kvnode.core.requests.conditional).
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvnode.core.codes import ErrorCode
-from kvnode.core.features import FeatureLevel
+from kvnode.core.base.codes import ErrorCode
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.writes.operation import Operation
 from kvproto.conditional import Action, ConditionalRequest, decode_request, encode_request
 

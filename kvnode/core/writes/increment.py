@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT, EXPIRES_MS_MAX
-from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import is_member
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, Record, covers_all
 from kvnode.core.versions.record import EncodedChange, compiled, decode_pairs, vector_of
 from kvnode.core.versions.types.counter import (

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvnode.core.features import FeatureLevel
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.dvvset import Record, with_versions, without_version
 from kvnode.core.versions.types.base import Crdt, State
 from kvnode.core.versions.types.counter import COUNTER

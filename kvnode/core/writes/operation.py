@@ -16,11 +16,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
-from kvnode.core.codes import WriteKind
-from kvnode.core.features import FeatureLevel
-from kvnode.core.instants import Instant
+from kvnode.core.base.codes import WriteKind
+from kvnode.core.base.instants import Instant
+from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.keys import StorageKey
-from kvnode.core.moment import PRESENT, Moment
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
@@ -102,7 +102,7 @@ class Change(NamedTuple):
 class WriteOutcome(NamedTuple):
     """The result that a successful write returns to the client.
 
-    kvnode.core.clients.results.PutResult documents `newer`, `latest` and `number`.
+    kvnode.core.messages.results.PutResult documents `newer`, `latest` and `number`.
     """
 
     newer: int = 0

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kvnode.core.codes import WriteKind
+from kvnode.core.base.codes import WriteKind
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.versions.duplicates import (
     CLIENT_BYTES,

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvnode.core.codes import WriteKind
-from kvnode.core.features import FeatureLevel
+from kvnode.core.base.codes import WriteKind
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import sync

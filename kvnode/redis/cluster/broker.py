@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable
 from enum import IntEnum
 from typing import Final, Protocol
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.cluster.event_channels import CHANNEL_PREFIX
 from kvnode.redis.protocol.patterns import Pattern, wildcard_part
 from kvnode.redis.protocol.replies import CommandError, Push, encode

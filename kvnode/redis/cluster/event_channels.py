@@ -8,9 +8,9 @@ from typing import Final
 
 from kvnode.core.keys import StorageKey, decode_key, is_plain, keyspace_of
 from kvnode.core.ring.keyspaces.notification_flags import enabled_classes
+from kvnode.core.ring.rights import Role, User
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Keyspace
-from kvnode.core.users.rights import Role, User
 from kvnode.redis.cluster.keyspaces import DATABASES
 from kvnode.runtime.peers.publications import Publication
 

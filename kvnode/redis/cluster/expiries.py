@@ -5,7 +5,7 @@ subscribers reads the whole feed, and delivers only to its own connections.
 
 Invariants:
 - No feed is read unless its keyspace announces expiries and a subscription could match them.
-- An expiry is announced once, whatever has become of its key (kvnode.core.feed.expiries).
+- An expiry is announced once, whatever has become of its key (kvnode.core.requests.feed.expiries).
 - Repairs and transfers journal old expiries again. None from before a consumer began is announced.
 """
 
@@ -15,11 +15,11 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator
 
-from kvnode.core.feed.expiries import ExpiryTally
-from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.keys import decode_key, is_plain
-from kvnode.core.messages import ErrorCode, Failure
+from kvnode.core.messages.events import ErrorCode, Failure
+from kvnode.core.messages.feed import ChangesResult
 from kvnode.core.node import Node
+from kvnode.core.requests.feed.expiries import ExpiryTally
 from kvnode.core.ring.keyspaces.notification_flags import announces_expiries
 from kvnode.core.ring.scopes import node_scope
 from kvnode.redis.cluster.event_channels import messages_of

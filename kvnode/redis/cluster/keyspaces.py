@@ -15,10 +15,9 @@ from contextlib import suppress
 from typing import Final
 
 from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import Instant
+from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
+from kvnode.core.messages.events import Instant
 from kvnode.core.node import Node
-from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.ring.changes import (
     DEFAULT_KEYSPACE,
     FLUSH_ID_PREFIX,
@@ -27,6 +26,7 @@ from kvnode.core.ring.changes import (
     CreateKeyspace,
     FlushKeyspaces,
 )
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.types import KEYSPACE_SETTINGS
 from kvnode.redis.protocol.arguments import integer
 from kvnode.redis.protocol.replies import CommandError

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from time import monotonic
 
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.cluster.broker import Kind
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import command

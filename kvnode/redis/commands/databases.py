@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.cluster.keyspaces import DATABASES, keyspace_name
 from kvnode.redis.execution.rights import FlushDenied, require_database
 from kvnode.redis.execution.table import Availability, command

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.commands.key_copies import run_handler
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import READS, Availability, Keys, Order, command

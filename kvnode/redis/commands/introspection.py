@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.execution.rights import key_uses
 from kvnode.redis.execution.table import (
     COMMANDS,

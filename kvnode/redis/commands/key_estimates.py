@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from time import monotonic
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.cluster.keyspaces import DATABASES
 from kvnode.redis.commands.scans import sample_keys
 from kvnode.redis.procedures.steps import Steps, sleep

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvnode.core.users.rights import Role, User
+from kvnode.core.ring.rights import Role, User
 from kvnode.redis.cluster.broker import (
     CHANNEL_BYTES_MAX,
     CONNECTION_SUBSCRIPTIONS_MAX,

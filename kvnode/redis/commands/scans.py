@@ -18,8 +18,8 @@ from bisect import bisect_left
 from typing import Final
 
 from kvnode.core.constants import PAGE_KEYS
-from kvnode.core.messages import Failure
-from kvnode.core.users.rights import Role
+from kvnode.core.messages.events import Failure
+from kvnode.core.ring.rights import Role
 from kvnode.redis.commands.keys import TYPE_NAMES
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import Availability, command

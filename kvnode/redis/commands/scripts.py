@@ -10,7 +10,7 @@ from time import monotonic
 
 import hiredis
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.execution.table import (
     READS,
     READS_AND_WRITES,

@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 
 import kvnode
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.keyspaces.notification_flags import FLAGS, normalized_flags
+from kvnode.core.ring.rights import Role
 from kvnode.core.ring.types import Durability, Evict
-from kvnode.core.users.rights import Role
 from kvnode.redis.cluster.broker import Kind
 from kvnode.redis.cluster.keyspaces import DATABASES
 from kvnode.redis.commands.connection import REDIS_VERSION

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvnode.core.messages import Failure, Outcome
+from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.execution.admission import admit_result
 from kvnode.redis.execution.table import (
     ALL_KEYS,

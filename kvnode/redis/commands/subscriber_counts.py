@@ -10,7 +10,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from time import monotonic
 
-from kvnode.core.features import FeatureLevel
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.redis.cluster.broker import Kind
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import Reply

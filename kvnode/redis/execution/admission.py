@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.replica.space import Disk
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.execution.rights import key_uses
 from kvnode.redis.execution.table import Command
 from kvnode.redis.protocol.replies import CommandError

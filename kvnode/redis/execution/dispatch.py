@@ -21,8 +21,8 @@ from time import monotonic_ns
 from types import GeneratorType
 from typing import Any
 
-from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
+from kvnode.core.requests.latches.table import EXCLUSIVE, Modes, can_share
 from kvnode.core.ring.topology import Evict
 from kvnode.redis.execution.admission import admit_command, release
 from kvnode.redis.execution.combining import COMBINED, join_similar, run_combined

@@ -13,8 +13,8 @@ from typing import Final
 
 import mmh3
 
-from kvnode.core.latches.requester import pin_of
-from kvnode.core.latches.table import EXCLUSIVE, Modes
+from kvnode.core.requests.latches.requester import pin_of
+from kvnode.core.requests.latches.table import EXCLUSIVE, Modes
 from kvnode.redis.execution.table import READS, Command, Order
 from kvnode.redis.state.session import Session
 from kvproto.token import partition_of, token

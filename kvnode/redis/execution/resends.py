@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, TypeGuard
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.execution.table import Command
 from kvnode.redis.protocol.replies import CommandError, Reply
 

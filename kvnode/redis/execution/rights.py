@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvnode.core.users.rights import Role, User
+from kvnode.core.ring.rights import Role, User
 from kvnode.redis.cluster.keyspaces import DATABASES, keyspace_name
 from kvnode.redis.execution.table import Allowed, Command, Roles
 from kvnode.redis.protocol.replies import CommandError

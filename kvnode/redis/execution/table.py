@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, Flag, auto
 from typing import Final, NamedTuple, TypeVar
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer_or_none
 from kvnode.redis.protocol.replies import Reply

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import NO_SUCH_KEY, Touch

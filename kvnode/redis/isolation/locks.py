@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session

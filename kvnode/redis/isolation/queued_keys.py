@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvnode.core.latches.requester import Wanted
-from kvnode.core.users.rights import Role
+from kvnode.core.requests.latches.requester import Wanted
+from kvnode.core.ring.rights import Role
 from kvnode.redis.execution.admission import adds_data
 from kvnode.redis.execution.dispatch import WAVE_COMMANDS_MAX, find_command
 from kvnode.redis.execution.latch_modes import modes_of_keys

@@ -14,7 +14,7 @@ from dataclasses import replace
 from itertools import chain
 
 from kvnode.core.replica.space import Disk
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.execution.admission import adds_data, admit, admit_one_write, written_keys
 from kvnode.redis.execution.dispatch import find_command, run_alone
 from kvnode.redis.execution.latch_modes import modes_of_keys

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from time import monotonic_ns
 from typing import Any, Final
 
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.redis.protocol.replies import CommandError, WrongArity
 from kvnode.runtime.clients.latencies import BOUNDS_US, OUTCOMES, Outcomes
 

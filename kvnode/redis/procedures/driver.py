@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
-from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.redis.procedures.latch_waits import LatchWaits
 from kvnode.redis.procedures.steps import AsNode, LatchWait, Steps, Traced
 from kvnode.runtime.access.principals import ANYBODY, CALLER

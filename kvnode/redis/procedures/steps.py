@@ -21,8 +21,8 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-from kvnode.core.latches.requester import Hold
-from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.core.requests.latches.requester import Hold
 from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.runtime.clients.requests import Read, Request, ScanRequest
 from kvproto.traces import Trace

@@ -21,7 +21,7 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any, Final, TypeAlias
 
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 
 _SHOWN_CHARS = 128
 _COPIED_BYTES = 128

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.redis.commands import pubsub, scans, transactions
 from kvnode.redis.execution.dispatch import Call, waves_of
 from kvnode.redis.execution.table import COMMANDS, NO_KEYS, READS, SUBCOMMANDS, Command

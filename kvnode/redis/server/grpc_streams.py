@@ -14,7 +14,7 @@ from functools import partial
 from itertools import count
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Consistency
 from kvnode.redis.procedures.driver import Driver

@@ -9,15 +9,15 @@ from random import Random
 from time import monotonic
 from typing import NamedTuple, Protocol
 
-from kvnode.core.latches.requester import Hold
-from kvnode.core.moment import PRESENT, Moment
+from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.node import Node
+from kvnode.core.requests.latches.requester import Hold
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.quorums import Scope
+from kvnode.core.ring.rights import User
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.settings import Limits
-from kvnode.core.users.rights import User
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.redis.cluster.broker import Broker, Output
 from kvnode.redis.cluster.discovery import Discovery

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from time import monotonic_ns
 from typing import TypeVar
 
-from kvnode.core.latches.requester import Wanted
-from kvnode.core.users.rights import Role
+from kvnode.core.requests.latches.requester import Wanted
+from kvnode.core.ring.rights import Role
 from kvnode.redis.execution.rights import require_role
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import real

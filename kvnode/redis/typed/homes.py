@@ -20,10 +20,10 @@ from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from google.protobuf.message import DecodeError
 
-from kvnode.core.features import FeatureLevel
+from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.keys import encode_key, partition_of_key
-from kvnode.core.messages import ErrorCode
-from kvnode.core.moment import PRESENT, Moment
+from kvnode.core.messages.events import ErrorCode
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import on_behalf_of, region_quorums
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Topology

@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 
 from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
 from kvnode.core.keys import encode_key, partition_of_key
-from kvnode.core.messages import ErrorCode, Failure, GetResult
+from kvnode.core.messages.events import ErrorCode, Failure, GetResult
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.quorums import write_quorums
 from kvnode.core.ring.topology import Consistency
-from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.procedures.steps import (

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvnode.core.messages import GetResult
+from kvnode.core.messages.events import GetResult
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.types import sketch
 from kvnode.core.versions.types.sketch import SKETCH, ZEROS, SketchState, maximum, registers_in

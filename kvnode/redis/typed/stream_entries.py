@@ -23,7 +23,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvnode.core.summaries.summary import Question
+from kvnode.core.jobs.summaries.summary import Question
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import Member, Span, TypedKey

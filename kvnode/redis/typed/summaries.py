@@ -1,4 +1,4 @@
-"""Gets the sizes and ranks of large keys from the replicas' summaries (kvnode.core.summaries).
+"""Gets the sizes and ranks of large keys from the replicas' summaries (kvnode.core.jobs.summaries).
 
 Invariants:
 - An answer is used only if a quorum of proven replicas has given it, with the same fingerprint,
@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvnode.core.features import FeatureLevel
+from kvnode.core.jobs.summaries.summary import Answer, PlaceOf, Question
 from kvnode.core.keys import encode_key
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, quorums
-from kvnode.core.summaries.summary import Answer, PlaceOf, Question
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import Reply
 from kvnode.redis.state.list_entries import claim_in

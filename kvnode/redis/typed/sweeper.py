@@ -1,4 +1,4 @@
-"""Runs the sweeps and checks that the core has found due (kvnode.core.reaping.typed_work)."""
+"""Runs the sweeps and checks that the core has found due (kvnode.core.jobs.reaping.typed_work)."""
 
 from __future__ import annotations
 

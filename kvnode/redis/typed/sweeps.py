@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvnode.core.messages.scans import ListedKey
 from kvnode.core.ring.topology import Consistency
-from kvnode.core.scan_messages import ListedKey
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.header import Header

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
 from kvnode.core.constants import KEY_BYTES_MAX
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps, as_node
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session

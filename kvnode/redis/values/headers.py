@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
-from kvnode.core.messages import GetResult
-from kvnode.core.scan_messages import ScanDetail
+from kvnode.core.messages.events import GetResult
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header, cleared_by
 from kvnode.core.writes.join import Join

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from kvnode.core.latches.table import EXCLUSIVE
-from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.core.requests.latches.table import EXCLUSIVE
 from kvnode.core.writes.increment import Increment
 from kvnode.redis.procedures.steps import Steps, error_of, execute
 from kvnode.redis.protocol.arguments import INT64_MAX, INT64_MIN, NOT_AN_INTEGER, integer

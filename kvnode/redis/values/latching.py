@@ -1,4 +1,4 @@
-"""The steps by which commands take and release latches (kvnode.core.latches).
+"""The steps by which commands take and release latches (kvnode.core.requests.latches).
 
 The outermost wave of a session owns all latches that are taken during it, and releases them when it
 ends. The commands inside a transaction or a script therefore find most of theirs taken already.
@@ -10,8 +10,8 @@ Invariants:
 
 from __future__ import annotations
 
-from kvnode.core.latches.requester import Hold, Wanted
-from kvnode.core.latches.table import Modes
+from kvnode.core.requests.latches.requester import Hold, Wanted
+from kvnode.core.requests.latches.table import Modes
 from kvnode.redis.procedures.steps import LatchWait, Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session

@@ -16,8 +16,8 @@ from functools import lru_cache
 from itertools import count
 from typing import NamedTuple
 
-from kvnode.core.messages import Failure, Outcome
-from kvnode.core.moment import Moment
+from kvnode.core.base.moment import Moment
+from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, AsNode, Steps, error_of
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session

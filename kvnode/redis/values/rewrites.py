@@ -18,8 +18,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import Failure
+from kvnode.core.messages.events import Failure
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
 from kvnode.core.writes.increment import Increment

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import NamedTuple
 
-from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.writes.put import Delete, Put

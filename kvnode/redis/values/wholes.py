@@ -1,4 +1,4 @@
-"""Runs a command, a transaction or a script as one whole, at one moment (kvnode.core.moment).
+"""Runs a command, a transaction or a script as one whole, at one moment (kvnode.core.base.moment).
 
 Invariants:
 - All requests of a whole judge expiry by the same time, however long it runs, up to `max_skew_ms`.
@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import ErrorCode, Failure, Outcome
-from kvnode.core.moment import PRESENT, Moment
+from kvnode.core.base.moment import PRESENT, Moment
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.redis.procedures.steps import AsNode, Step, Steps, Traced, as_node, execute, sleep
 from kvnode.redis.protocol.replies import CommandError

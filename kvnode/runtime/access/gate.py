@@ -25,8 +25,8 @@ from hmac import compare_digest
 from time import monotonic
 from typing import Any, Final, Protocol
 
+from kvnode.core.ring.rights import Role, User
 from kvnode.core.ring.topology import Topology
-from kvnode.core.users.rights import Role, User
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.certificates import Certificates, holder_of, identities
 from kvnode.runtime.access.principals import Principal, decode_forwarded, denial, login_failed

@@ -30,7 +30,7 @@ from time import monotonic
 from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
-from kvnode.core.users.rights import User
+from kvnode.core.ring.rights import User
 from kvproto.status import Code, Status, StreamEnded
 
 _TRIES, _TRIES_OF_HOST = 10, 100

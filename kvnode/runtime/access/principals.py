@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 
 _EVERYTHING: Final = User(name="anybody", rights=(Right(Role.ADMIN),))
 # Every denied operation of a batch carries its own message, so messages must stay short.

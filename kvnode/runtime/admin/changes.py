@@ -4,7 +4,8 @@ Invariants:
 - The caller learns the result of a change by its deadline at the latest.
 - A change that was reported as impossible is never applied.
 
-kvnode.core.ring.changes defines the changes, and the members agree on them in kvnode.core.paxos.
+kvnode.core.ring.changes defines the changes, and the members agree on them in
+kvnode.core.membership.paxos.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from typing import Any
 
 import grpc
 
-from kvnode.core.antientropy.streaming import RECORD_S
-from kvnode.core.messages import Instant
+from kvnode.core.jobs.antientropy.streaming import RECORD_S
+from kvnode.core.jobs.rebalance.blockers import waiting
+from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
+from kvnode.core.messages.events import Instant
 from kvnode.core.node import Node
-from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
-from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.member_status import ClusterView

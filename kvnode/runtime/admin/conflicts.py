@@ -31,9 +31,8 @@ from typing import Any
 
 import grpc
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.base.batch import Family, is_end
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.key_ranges import next_in_range
 from kvnode.core.keys import (
     StorageKey,
     decode_key,
@@ -43,9 +42,8 @@ from kvnode.core.keys import (
     keyspace_of,
     partition_of_key,
 )
-from kvnode.core.messages import ConflictsRestored, ErrorCode, Event, SiblingReport
+from kvnode.core.messages.events import ConflictsRestored, ErrorCode, Event, SiblingReport
 from kvnode.core.node import Node
-from kvnode.core.quorum.explain import sibling_reports
 from kvnode.core.replica.conflict_log import (
     ConflictLogEntry,
     DamagedEntry,
@@ -53,8 +51,10 @@ from kvnode.core.replica.conflict_log import (
     decode_entry,
     encode_entry,
 )
+from kvnode.core.requests.key_ranges import next_in_range
+from kvnode.core.requests.quorum.explain import sibling_reports
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version, find
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, make_version

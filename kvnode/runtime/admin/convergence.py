@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kvnode.core.handoff.hints import HintLedger
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
+from kvnode.core.replica.hints import HintLedger
 from kvnode.runtime.clients.validation import Validator, name_node
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvproto import kv_pb2

@@ -1,8 +1,8 @@
 """Finds what is wrong with this node while it still accepts requests, for status, log and metrics.
 
-kvnode.core.liveness.symptoms judges the counters, and kvproto.ailments presents the result. The
-reasons for which a node refuses requests are in kvnode.runtime.admin.readiness. Requests avoid
-the peers that this node has found to be slow.
+kvnode.core.membership.liveness.symptoms judges the counters, and kvproto.ailments presents the
+result. The reasons for which a node refuses requests are in kvnode.runtime.admin.readiness.
+Requests avoid the peers that this node has found to be slow.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from kvnode.core.liveness.disk_stall import SLOW_SYNC_US
-from kvnode.core.liveness.symptoms import SAMPLE_S, Counters, Symptoms
+from kvnode.core.membership.liveness.disk_stall import SLOW_SYNC_US
+from kvnode.core.membership.liveness.symptoms import SAMPLE_S, Counters, Symptoms
 from kvnode.core.node import Node
 from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.peers.links import Links

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from kvnode.core.jobs.failures import JobFailures, JobName
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
+from kvnode.core.tasks.failures import JobFailures, JobName
 from kvnode.runtime.clock import now_us
 from kvproto import kv_pb2
 

@@ -12,8 +12,8 @@ from itertools import accumulate
 from prometheus_client.core import HistogramMetricFamily
 from prometheus_client.registry import Collector
 
-from kvnode.core.conditional.proposer import ProposerStats
 from kvnode.core.node import Node
+from kvnode.core.requests.conditional.proposer import ProposerStats
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.latencies import BOUNDS_US, Latencies

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvnode.core.messages import Instant, NodeNumber
+from kvnode.core.messages.events import Instant, NodeNumber
 from kvnode.core.node import Node
 from kvproto import kv_pb2
 

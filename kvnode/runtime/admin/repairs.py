@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable
 
 import grpc
 
-from kvnode.core.antientropy.repair import Repair, RepairPair, RepairPairState
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
+from kvnode.core.jobs.antientropy.repair import Repair, RepairPair, RepairPairState
+from kvnode.core.jobs.reaping.reaper import ReapBlocker
 from kvnode.core.keys import Partition, StorageKey, is_part
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
-from kvnode.core.reaping.reaper import ReapBlocker
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER

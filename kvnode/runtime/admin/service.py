@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 import kvnode
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.changes import ChangeCalls

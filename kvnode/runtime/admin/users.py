@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from kvnode.core.node import Node
-from kvnode.core.users.rights import Role, users_by_name
+from kvnode.core.ring.rights import Role, users_by_name
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, Gate
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.rights.permits import require, require_somewhere

@@ -1,6 +1,6 @@
 """Admission control: queues client operations and passes them to the core when there is capacity.
 
-kvnode.core.quorum.admission makes the decisions, and this module carries them out.
+kvnode.core.requests.quorum.admission makes the decisions, and this module carries them out.
 
 Small operations and writes of large values ("bulk" writes) have separate queues and concurrency
 limits, so a small get never queues behind a 1 MiB write. Such a write still occupies the node, its
@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from operator import countOf
 
-from kvnode.core.messages import ClientOps, DigestResult, Instant, Result, SessionId
-from kvnode.core.quorum.admission import Admission, AdmissionDecision
+from kvnode.core.messages.events import ClientOps, DigestResult, Instant, Result, SessionId
+from kvnode.core.requests.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.large_keys import LargeKeys
 

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Protocol
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientOps,
     ClientWrite,
@@ -22,7 +22,7 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
-from kvnode.core.scan_messages import ClientList, ListResult
+from kvnode.core.messages.scans import ClientList, ListResult
 from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.requests import Caller

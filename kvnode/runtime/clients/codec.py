@@ -12,7 +12,7 @@ from functools import lru_cache
 
 import grpc
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Detail,
     DigestResult,
     ErrorCode,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvnode.core.codes import ErrorCode
+from kvnode.core.base.codes import ErrorCode
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 
 

@@ -18,7 +18,7 @@ import os
 from collections.abc import Callable
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
     Failure,

@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
     ErrorCode,
@@ -32,9 +32,9 @@ from kvnode.core.messages import (
     Outcome,
     PutResult,
 )
+from kvnode.core.messages.scans import ClientList, ListResult
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from kvnode.core.feed_calls import ChangeKind, ChangesResult, KeyChange
 from kvnode.core.keys import decode_key
+from kvnode.core.messages.feed import ChangeKind, ChangesResult, KeyChange
 from kvnode.core.versions.resolve import Confidence
 from kvnode.runtime.clients.lists import STEP_ROWS
 from kvnode.runtime.clients.requests import FeedRequest

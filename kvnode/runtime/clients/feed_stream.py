@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
-from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.call_stream import CallStream, Delivery
 from kvnode.runtime.clients.codec import never_begun

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from itertools import count
 
 from kvnode.core.constants import KEY_BYTES_MAX, OVERLOADED_RETRY_MS
-from kvnode.core.feed_calls import ChangesAbandoned, ChangesRequest, ChangesResult, ClientChanges
-from kvnode.core.messages import ErrorCode, Event, Failure, Outcome
+from kvnode.core.messages.events import ErrorCode, Event, Failure, Outcome
+from kvnode.core.messages.feed import ChangesAbandoned, ChangesRequest, ChangesResult, ClientChanges
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.rights import Role
 from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.clients.feed_cursors import open_cursor, seal_cursor
 from kvnode.runtime.clients.requests import FeedRequest

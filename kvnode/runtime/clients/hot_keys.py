@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientGet, ClientWrite
+from kvnode.core.messages.events import ClientGet, ClientWrite
 
 STRIDE = 8
 _KEYS_MAX = 4_096

@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from kvnode.core.messages import ClientWrite, Failure, Outcome, PutResult, Result
-from kvnode.core.moment import Moment
+from kvnode.core.base.moment import Moment
+from kvnode.core.messages.events import ClientWrite, Failure, Outcome, PutResult, Result
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.batches import Submitter

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from kvnode.core.messages import ClientOps, ClientWrite, PutResult, Result, SessionId
+from kvnode.core.messages.events import ClientOps, ClientWrite, PutResult, Result, SessionId
 from kvnode.core.writes.conditional import Conditional
 
 LARGE_KEYS_MAX = 65_536

@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 
-from kvnode.core.messages import ErrorCode, Failure, Result
+from kvnode.core.messages.events import ErrorCode, Failure, Result
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.tracing import Tracing, conditional_names
 from kvproto import kv_pb2

@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.messages import ErrorCode, Event, Failure, Instant, Outcome, SessionId
-from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
+from kvnode.core.messages.events import ErrorCode, Event, Failure, Instant, Outcome, SessionId
+from kvnode.core.messages.scans import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.call_stream import CallStream, Delivery
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import STEP_ROWS, decode_scan, encode_page

@@ -6,8 +6,8 @@ import asyncio
 from typing import assert_never
 
 from kvnode.core.keys import decode_key, sort_part_at
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.topology import Consistency
-from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.versions.saved import saved
 from kvnode.runtime.clients.requests import ScanRequest, ScanResult
 from kvnode.runtime.clients.validation import InvalidOperation

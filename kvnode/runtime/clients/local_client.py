@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from kvnode.core.messages import Failure, GetResult
+from kvnode.core.messages.events import Failure, GetResult
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.writes.put import Delete, Put

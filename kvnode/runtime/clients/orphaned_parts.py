@@ -27,7 +27,6 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from kvnode.core.jobs.failures import JobFailed, JobName
 from kvnode.core.keys import (
     StorageKey,
     decode_key,
@@ -35,9 +34,10 @@ from kvnode.core.keys import (
     keyspace_of,
     partition_of_key,
 )
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Evict
+from kvnode.core.tasks.failures import JobFailed, JobName
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
 from kvnode.runtime.clock import wall_ms

@@ -20,7 +20,7 @@ from contextvars import Context
 from typing import Any
 
 from kvnode.core.keys import StorageKey, decode_key, is_part
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientOps,
     ClientWrite,
@@ -31,9 +31,9 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.ring.quorums import complete_r
+from kvnode.core.ring.rights import Role, User
 from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.ring.topology import Consistency, Keyspace, Topology
-from kvnode.core.users.rights import Role, User
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.clients.local_client import LocalRequestFailed

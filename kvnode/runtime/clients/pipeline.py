@@ -18,7 +18,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Detail,
     DigestResult,
     ErrorCode,

@@ -17,7 +17,7 @@ from functools import partial, reduce
 from operator import attrgetter, or_
 
 from kvnode.core.keys import decode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientDigest,
     ClientGet,
     ClientWrite,

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.messages import Failure, GetResult, NodeNumber
-from kvnode.core.moment import PRESENT, Moment
-from kvnode.core.scan_messages import ListedKey, ScanDetail
+from kvnode.core.base.moment import PRESENT, Moment
+from kvnode.core.messages.events import Failure, GetResult, NodeNumber
+from kvnode.core.messages.scans import ListedKey, ScanDetail
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.access.principals import Principal
 from kvproto.conditional import ConditionalRequest, Verdict

@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.users.rights import Role
+from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.ring.rights import Role
 from kvnode.core.versions.saved import DamagedSave, SavedContents, SavedVersion, saved_contents
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header

@@ -2,7 +2,7 @@
 
 Like kvnode.runtime.clients.validation, this module knows no wire format.
 
-    position   u64 keyspace generation | place (see kvnode.core.scan_messages)
+    position   u64 keyspace generation | place (see kvnode.core.messages.scans)
     cursor     the position, encrypted (kvnode.runtime.clients.cursors)
           or   u8 format 1 | the position, as version 0.2.0 writes and reads it
 
@@ -17,12 +17,18 @@ from __future__ import annotations
 import struct
 
 from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
-from kvnode.core.features import FeatureLevel
-from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of, next_in_range
 from kvnode.core.keys import called, decode_key, sort_part_at
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
+from kvnode.core.messages.scans import ClientList, KeyRange, ListedKey, ListResult, ScanDetail
+from kvnode.core.requests.key_ranges import (
+    all_entries_of,
+    behind_all,
+    entries_of,
+    keys_of,
+    next_in_range,
+)
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.scan_messages import ClientList, KeyRange, ListedKey, ListResult, ScanDetail
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES
 from kvnode.runtime.clients.requests import ScanRequest, ScanResult
 from kvnode.runtime.clients.validation import InvalidOperation, Validator

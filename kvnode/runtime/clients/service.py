@@ -22,7 +22,7 @@ from typing import TypeVar
 import grpc
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX, OVERLOADED_RETRY_MS
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientOps,
     ClientWrite,
@@ -32,8 +32,8 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
+from kvnode.core.messages.scans import ClientLists, ListResult
 from kvnode.core.node import Node
-from kvnode.core.scan_messages import ClientLists, ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.batches import PendingBatch

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome, Result
+from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome, Result
 from kvnode.core.settings import Limits
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Operation

@@ -14,15 +14,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
+from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.constants import (
     CLIENT_TIMEOUT_MS_MAX,
     KEY_BYTES_MAX,
     KEYSPACE_NAME_BYTES_MAX,
     WRITE_ID_BYTES,
 )
-from kvnode.core.features import PeerLevels
 from kvnode.core.keys import StorageKey, decode_key, encode_key, split_stored
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientDigest,
     ClientGet,
     ClientWrite,
@@ -32,10 +32,10 @@ from kvnode.core.messages import (
     Instant,
     Outcome,
 )
-from kvnode.core.moment import PRESENT, Moment
+from kvnode.core.messages.scans import ClientList
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
-from kvnode.core.scan_messages import ClientList
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import (
     ForgedContext,

@@ -19,12 +19,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from kvnode.core.backlog import Plan
-from kvnode.core.batch import Family
-from kvnode.core.event_split import split
-from kvnode.core.handoff.hints import split_hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import Event
+from kvnode.core.messages.events import Event
+from kvnode.core.replica.hints import split_hint_key
+from kvnode.core.turns.backlog import Plan
+from kvnode.core.turns.event_split import split
 from kvnode.runtime.clock import Clock
 from kvnode.runtime.disk.readers import DiskReaders
 from kvnode.runtime.disk.staging import Staging, ends_of, has_large

@@ -16,9 +16,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import COLD_READERS
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
 from kvnode.runtime.clock import Clock
 from kvnode.runtime.disk.threads import Done, ThreadPool, Threads
 from kvnode.storage.port import Engine, OnRead

@@ -17,11 +17,11 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 
-from kvnode.core.background_messages import BackgroundResponses, KeysResponse
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientOps, ClientWrite, Event, PeerRequests, ReplicaWrite
+from kvnode.core.messages.background import BackgroundResponses, KeysResponse
+from kvnode.core.messages.events import ClientOps, ClientWrite, Event, PeerRequests, ReplicaWrite
+from kvnode.core.replica.hints import hint_key
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.writes.conditional import Conditional

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvnode.core.liveness.cluster_time import TOLERANCE_MS
-from kvnode.core.messages import Instant, NodeNumber
+from kvnode.core.membership.liveness.cluster_time import TOLERANCE_MS
+from kvnode.core.messages.events import Instant, NodeNumber
 from kvnode.core.settings import Limits
 from kvproto import peer_pb2
 

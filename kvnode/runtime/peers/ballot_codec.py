@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.messages import NodeNumber, PeerBallots, PeerStatus
+from kvnode.core.messages.events import NodeNumber, PeerBallots, PeerStatus
 from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.types import JournalEnd

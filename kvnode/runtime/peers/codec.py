@@ -15,7 +15,10 @@ from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
-from kvnode.core.background_messages import (
+from kvnode.core.base.moment import Moment
+from kvnode.core.constants import FRAME_OPERATIONS_MAX
+from kvnode.core.keys import is_storage_key
+from kvnode.core.messages.background import (
     EXCHANGE_REQUESTS,
     EXCHANGE_RESPONSES,
     SETTLE_REQUESTS,
@@ -23,9 +26,7 @@ from kvnode.core.background_messages import (
     BackgroundRequests,
     BackgroundResponses,
 )
-from kvnode.core.constants import FRAME_OPERATIONS_MAX
-from kvnode.core.keys import is_storage_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     Failure,
     Instant,
@@ -40,7 +41,6 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.moment import Moment
 from kvnode.core.replica.paxos_marks import MARKS_BYTES
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus

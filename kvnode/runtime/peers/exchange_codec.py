@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeVar, assert_never
 
-from kvnode.core.antientropy.closing import PAXOS_REPORT_BYTES
-from kvnode.core.background_messages import (
+from kvnode.core.jobs.antientropy.closing import PAXOS_REPORT_BYTES
+from kvnode.core.keys import Partition, StorageKey, is_storage_key
+from kvnode.core.messages.background import (
     EvictKeys,
     ExchangeRequest,
     ExchangeResponse,
@@ -28,9 +29,8 @@ from kvnode.core.background_messages import (
     TakeOver,
     Victim,
 )
-from kvnode.core.journal_messages import JournalCopy, JournalRequest, JournalResponse, JournalWake
-from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.scan_messages import SliceRequest, SliceResponse
+from kvnode.core.messages.journal import JournalCopy, JournalRequest, JournalResponse, JournalWake
+from kvnode.core.messages.scans import SliceRequest, SliceResponse
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers.journal_codec import (
     decode_journal_copy,

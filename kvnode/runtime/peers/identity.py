@@ -25,7 +25,7 @@ Invariants:
 - A process keeps its member number and partition count. If a topology changes either, as when the
   node was removed and added again, the process restarts with that topology.
 - A process in memory that learns of its expulsion restarts with that topology, and loses its data
-  (kvnode.core.rebalance.expulsion). An expelled node accepts no data and serves no client.
+  (kvnode.core.jobs.rebalance.expulsion). An expelled node accepts no data and serves no client.
 - The topology alone determines what a node must discard when it gains a partition, also after a
   crash (kvnode.core.replica).
 """
@@ -41,7 +41,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
-from kvnode.core.background_messages import (
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.jobs.rebalance.expulsion import must_restart
+from kvnode.core.messages.background import (
     SETTLE_REQUESTS,
     BackgroundRequest,
     BackgroundRequests,
@@ -52,13 +54,11 @@ from kvnode.core.background_messages import (
     SpaceReport,
     refuse,
 )
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
-from kvnode.core.journal_messages import JournalCopy, JournalRequest
-from kvnode.core.messages import Event, TopologyChanged
+from kvnode.core.messages.events import Event, TopologyChanged
+from kvnode.core.messages.journal import JournalCopy, JournalRequest
 from kvnode.core.node import Node
-from kvnode.core.rebalance.expulsion import must_restart
 from kvnode.core.replica.proofs import mark_all_unproven
+from kvnode.core.ring.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
 from kvnode.core.versions.hlc import Timestamp

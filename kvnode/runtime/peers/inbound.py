@@ -20,8 +20,7 @@ from itertools import chain
 from typing import Any
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
-from kvnode.core.journal_messages import JournalResponse
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
     Failure,
@@ -34,10 +33,11 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     Status,
 )
-from kvnode.core.quorum.refusals import refused
+from kvnode.core.messages.journal import JournalResponse
+from kvnode.core.messages.scans import SliceResponse, refuse_slice
+from kvnode.core.requests.quorum.refusals import refused
 from kvnode.core.ring.partners import constantly_watched
 from kvnode.core.ring.topology import Member
-from kvnode.core.scan_messages import SliceResponse, refuse_slice
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.access.principals import CALLER

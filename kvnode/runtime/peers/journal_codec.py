@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import struct
 
-from kvnode.core.codes import Status
-from kvnode.core.journal_messages import (
+from kvnode.core.base.codes import Status
+from kvnode.core.keys import StorageKey, is_storage_key
+from kvnode.core.messages.journal import (
     JournalCopy,
     JournalEntry,
     JournalFilter,
@@ -13,7 +14,6 @@ from kvnode.core.journal_messages import (
     JournalResponse,
     JournalSource,
 )
-from kvnode.core.keys import StorageKey, is_storage_key
 from kvnode.core.replica.journal_format import block_key, decode_block
 from kvproto import peer_pb2
 

@@ -1,4 +1,4 @@
-"""Carries latch requests, grants and releases between two nodes (kvnode.core.latches).
+"""Carries latch requests, grants and releases between two nodes (kvnode.core.requests.latches).
 
 They use the stream for small messages, and those of one pass of the event loop share a frame. Every
 frame carries the hybrid clock, so a holder's timestamps exceed those of the holder before it.
@@ -14,8 +14,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from itertools import islice
 
-from kvnode.core.latches.requester import PART_LATCHES_MAX
-from kvnode.core.latches.table import LatchRequest, LatchTable
+from kvnode.core.requests.latches.requester import PART_LATCHES_MAX
+from kvnode.core.requests.latches.table import LatchRequest, LatchTable
 from kvnode.runtime.clock import Clock
 from kvnode.runtime.peers.codec import BadFrame
 from kvproto import peer_pb2

@@ -17,18 +17,17 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn, Protocol
 
-from kvnode.core.background_messages import (
+from kvnode.core.membership.liveness.clock_difference import ClockDifference
+from kvnode.core.membership.liveness.clock_skew import AGREED_TIMES_MAX, PeerClockReport
+from kvnode.core.membership.liveness.detector import FailureDetector, PeerStateChange
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.messages.background import (
     EXCHANGE_REQUESTS,
     EXCHANGE_RESPONSES,
     SETTLE_REQUESTS,
     SETTLE_RESPONSES,
 )
-from kvnode.core.features import FeatureLevel
-from kvnode.core.liveness.clock_difference import ClockDifference
-from kvnode.core.liveness.clock_skew import AGREED_TIMES_MAX, PeerClockReport
-from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     PeerMessage,
     PeerRoundTrip,
@@ -39,6 +38,7 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
 )
 from kvnode.core.ring.ballots import Ballot
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Member
 from kvnode.core.settings import Limits

@@ -7,8 +7,8 @@ opened (kvnode.runtime.peers.link), and does the reverse on those that it accept
 
 Invariants:
 - There is one link to each other member of the current topology.
-- The detector (kvnode.core.liveness.detector) is polled when it asks to be, and its state changes
-  reach the core in order.
+- The detector (kvnode.core.membership.liveness.detector) is polled when it asks to be, and its
+  state changes reach the core in order.
 """
 
 from __future__ import annotations
@@ -17,11 +17,10 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
-from kvnode.core.features import FeatureLevel, PeerLevels
-from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
-from kvnode.core.liveness.disk_stall import DiskStall, can_be_spared
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import (
+from kvnode.core.membership.liveness.detector import FailureDetector, PeerStateChange
+from kvnode.core.membership.liveness.disk_stall import DiskStall, can_be_spared
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.messages.events import (
     Instant,
     NodeNumber,
     PeerDown,
@@ -30,6 +29,7 @@ from kvnode.core.messages import (
     PeerSuspect,
     PeerUp,
 )
+from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.partners import constantly_watched, peers_after
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.settings import Limits

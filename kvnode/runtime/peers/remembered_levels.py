@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 
-from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
+from kvnode.core.ring.features import CURRENT_LEVEL, FeatureLevel
 
 LEVELS = b"peer-levels"
 """The key of the stored levels in Family.META."""

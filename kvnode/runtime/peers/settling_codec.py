@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import assert_never
 
-from kvnode.core.background_messages import (
+from kvnode.core.constants import LOG_HANDOFF_ENTRIES, SIBLINGS_MAX
+from kvnode.core.keys import StorageKey, is_storage_key
+from kvnode.core.messages.background import (
     Fence,
     KeepLosers,
     LoggedResponse,
@@ -21,8 +23,6 @@ from kvnode.core.background_messages import (
     StateRequest,
     StateResponse,
 )
-from kvnode.core.constants import LOG_HANDOFF_ENTRIES, SIBLINGS_MAX
-from kvnode.core.keys import StorageKey, is_storage_key
 from kvnode.core.versions.dvvset import Dot
 from kvproto import peer_pb2
 

@@ -11,8 +11,8 @@ from typing import cast
 
 from kvnode.core.constants import SLICE_KEYS
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.messages import Status
-from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
+from kvnode.core.messages.events import Status
+from kvnode.core.messages.scans import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import FOREVER
 from kvproto import peer_pb2
 

@@ -23,7 +23,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
-from kvnode.core.messages import PeerMessage
+from kvnode.core.messages.events import PeerMessage
 from kvnode.runtime.outbox import Outgoing
 from kvnode.runtime.peers.codec import BadFrame, parse_hello
 from kvnode.runtime.peers.link import Link, Peer, payload

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvnode.core.constants import STARVED_SHARE, TURN_GAP_MS_MOST, TURN_GAP_SHARE
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
 from kvnode.core.settings import Limits
 
 _POLL_S = 0.1

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
 from kvnode.runtime.clock import Clock, Timer
 
 _TICK_US = 1_000

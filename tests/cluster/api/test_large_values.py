@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage import chunks
 from kvnode.storage.engine import open_read_only

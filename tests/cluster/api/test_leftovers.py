@@ -19,7 +19,7 @@ Cluster = Callable[..., Nodes]
 HASTY = """
 import sys
 from kvnode.cli.main import main
-from kvnode.core.integrity import scrub
+from kvnode.core.jobs.integrity import scrub
 from kvnode.runtime.clients import orphaned_parts
 orphaned_parts.KEEP_MS = 1_000
 scrub.FIRST_US = scrub.PASS_US = 300_000

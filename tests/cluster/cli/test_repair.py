@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from kvnode.cli.main import main
-from kvnode.core.antientropy import schedule
+from kvnode.core.jobs.antientropy import schedule
 from kvnode.core.keys import encode_key, partition_of_key
 from tests.support.processes import lowered_node
 from tests.support.processes.nodes import Nodes, until

@@ -15,7 +15,7 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster
-from kvnode.core.batch import WriteBatch
+from kvnode.core.base.batch import WriteBatch
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.storage.engine import open_engine
 from tests.support.processes.journaled import journal_of, program

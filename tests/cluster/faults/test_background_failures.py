@@ -12,8 +12,8 @@ from threading import Event
 import grpc
 import pytest
 
-from kvnode.core.jobs import failures
-from kvnode.core.jobs.failures import JobName
+from kvnode.core.tasks import failures
+from kvnode.core.tasks.failures import JobName
 from tests.support.processes import lowered_node
 from tests.support.processes.buggy_node import BAD_REPAIR, INVALID_SCAN, PROGRAM, bugs_of
 from tests.support.processes.nodes import finished, until

@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 import kvclient
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.storage.engine import open_engine
 from kvproto import kv_pb2

@@ -15,9 +15,9 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster as Kit
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import decode_hint, hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
+from kvnode.core.replica.hints import decode_hint, hint_key
 from kvnode.core.versions.record import decode
 from kvnode.storage.engine import open_read_only
 from kvproto import kv_pb2

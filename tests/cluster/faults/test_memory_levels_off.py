@@ -31,7 +31,7 @@ LOWERED = {
     "kvnode.core.constants.LOGGED_NAMES_MAX": 4,
     "kvnode.core.constants.OWN_WRITES_MAX": 64,
     "kvnode.core.constants.WARM_KEYS": 64,
-    "kvnode.core.summaries.cache.SUMMARIES_MAX": 4,
+    "kvnode.core.jobs.summaries.cache.SUMMARIES_MAX": 4,
     "kvnode.redis.lua.cache.CACHE_BYTES": 4_096,
     "kvnode.redis.monitoring.slow_log.ENTRIES_MAX": 4,
     "kvnode.redis.state.list_memory.LISTS_REMEMBERED_MAX": 4,

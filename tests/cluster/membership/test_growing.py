@@ -14,7 +14,7 @@ from kvclient.testing import Cluster
 from kvclient.testing.schedule import CHANGES, NEWCOMERS, Fault, by_chance
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvnode.cli import admin_rpc
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, decode_key, partition_of_key
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.engine import open_read_only

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.versions.record import decode
 from kvnode.lifecycle import cluster_key

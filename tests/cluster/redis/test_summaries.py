@@ -8,7 +8,7 @@ from threading import Barrier
 
 import pytest
 
-from kvnode.core.summaries.cache import SUMMARY_SLICE
+from kvnode.core.jobs.summaries.cache import SUMMARY_SLICE
 from tests.support.clients.resp import Error, RespClient
 from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 from tests.support.scale import scaled

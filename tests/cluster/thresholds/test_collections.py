@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.antientropy.exchange import PAGE
-from kvnode.core.antientropy.range_cursor import FEW
+from kvnode.core.jobs.antientropy.exchange import PAGE
+from kvnode.core.jobs.antientropy.range_cursor import FEW
 from tests.support import measurements
 from tests.support.processes.outages import NO_SUSPICION, Recovery, rig_for
 from tests.support.scale import scaled

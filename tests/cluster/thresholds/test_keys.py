@@ -11,15 +11,22 @@ import pytest
 
 from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient.bounds import BOUNDS
-from kvnode.core import constants, keyspace_cleanup
-from kvnode.core.antientropy import exchange, exchange_runner, range_cursor, streaming, tree_rebuild
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.handoff.hints import GONE_MAX, decode_hint
-from kvnode.core.integrity import recovery as damage_recovery
-from kvnode.core.integrity import scrub
+from kvnode.core import constants
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.jobs import keyspace_cleanup
+from kvnode.core.jobs.antientropy import (
+    exchange,
+    exchange_runner,
+    range_cursor,
+    streaming,
+    tree_rebuild,
+)
+from kvnode.core.jobs.integrity import recovery as damage_recovery
+from kvnode.core.jobs.integrity import scrub
+from kvnode.core.jobs.reaping import reaper
 from kvnode.core.keys import encode_key
-from kvnode.core.reaping import reaper
 from kvnode.core.replica import chunk_digests, leaves
+from kvnode.core.replica.hints import GONE_MAX, decode_hint
 from kvnode.core.settings import Limits
 from kvnode.storage.engine import open_engine
 from tests.support.processes.nodes import until
@@ -172,7 +179,7 @@ def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_p
         "kvnode.core.constants.SUMMED_MAX": kept,
         "kvnode.core.constants.RUNS_MAX": chunks,
         "kvnode.core.replica.chunk_digests.RUN": chunk_entries,
-        "kvnode.core.antientropy.range_cursor.FEW": pages,
+        "kvnode.core.jobs.antientropy.range_cursor.FEW": pages,
     }
     size = 2 * tree_rebuild.SLICE + 1
     assert size > max(4 * chunks * chunk_entries, pages * exchange.PAGE)
@@ -254,8 +261,8 @@ def test_the_scrub_repairs_more_damaged_records_than_a_node_remembers(tmp_path: 
     remembered = 2 * damage_recovery._WINDOW
     lowered = {
         "kvnode.core.constants.DAMAGED_KEYS_MAX": remembered,
-        "kvnode.core.integrity.scrub.FIRST_US": 100_000,
-        "kvnode.core.integrity.scrub.PASS_US": 500_000,
+        "kvnode.core.jobs.integrity.scrub.FIRST_US": 100_000,
+        "kvnode.core.jobs.integrity.scrub.PASS_US": 500_000,
     }
     limits = BRISK | {"scrub_bytes_per_s": 100_000_000}
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, limits=limits, lowered=lowered) as rig:

@@ -13,7 +13,7 @@ from kvclient.bounds import BOUNDS
 from kvnode.cli.backup import restore, segments
 from kvnode.cli.exports import importing
 from kvnode.core import constants
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.settings import Limits
 from kvnode.core.turns.precompute import PRECOMPUTE_FROM
 from kvnode.runtime.disk.staging import STAGED_FROM

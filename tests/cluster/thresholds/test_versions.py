@@ -14,10 +14,10 @@ import kvclient
 from kvclient._routing import increments
 from kvclient._transport import unary
 from kvnode.core import constants
-from kvnode.core.batch import Family
-from kvnode.core.conflicts import settler
+from kvnode.core.base.batch import Family
+from kvnode.core.jobs.conflicts import settler
+from kvnode.core.jobs.reaping import cleanup
 from kvnode.core.keys import encode_key
-from kvnode.core.reaping import cleanup
 from kvnode.core.settings import Limits
 from kvnode.core.versions import duplicates, record
 from kvnode.core.versions.dvvset import Record

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvnode.core.batch import WriteBatch
-from kvnode.core.messages import NodeNumber, Outbox
-from kvnode.core.paxos.proposer import Proposer
+from kvnode.core.base.batch import WriteBatch
+from kvnode.core.membership.paxos.proposer import Proposer
+from kvnode.core.messages.events import NodeNumber, Outbox
 from kvnode.core.ring.ballots import NO_ROUND, Ballot
 from tests.sim.bugs.planted import Place, mutant
 from tests.sim.world.host import Host

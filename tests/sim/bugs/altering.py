@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvnode.core import node as core
-from kvnode.core.quorum import routes
 from kvnode.core.replica.proofs import UnprovenPartitions
+from kvnode.core.requests.quorum import routes
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.quorums import Quorum

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from kvnode.core.antientropy.former_replica import FormerReplica
+from kvnode.core.jobs.antientropy.former_replica import FormerReplica
 from kvnode.core.keys import Partition
-from kvnode.core.messages import (
+from kvnode.core.membership.paxos.acceptor import Acceptor
+from kvnode.core.membership.paxos.proposer import Proposer
+from kvnode.core.messages.events import (
     Instant,
     NodeNumber,
 )
-from kvnode.core.paxos.acceptor import Acceptor
-from kvnode.core.paxos.proposer import Proposer
-from kvnode.core.quorum import write_coordinator, write_op
-from kvnode.core.quorum.operations import Operations
 from kvnode.core.replica.record_store import RecordStore
+from kvnode.core.requests.quorum import write_coordinator, write_op
+from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.ring.ballots import NO_ROUND, Ballot
 from kvnode.core.ring.quorums import Quorums, lacking
 from kvnode.core.ring.topology import TransferStage

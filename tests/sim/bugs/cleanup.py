@@ -7,7 +7,7 @@ instead.
 
 from __future__ import annotations
 
-from kvnode.core.reaping import cleanup, reaper
+from kvnode.core.jobs.reaping import cleanup, reaper
 from kvnode.core.replica import tombstones
 from kvnode.core.versions.types import counter, counter_cleanup
 from kvnode.core.writes import increment

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.liveness.clock_skew import ClockSkews
+from kvnode.core.membership.liveness.clock_skew import ClockSkews
 from tests.sim.bugs.planted import Place, mutant
 
 

@@ -11,18 +11,18 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvclient._routing.conditional import ConditionalOperation, NextStep
-from kvnode.core.conditional import apply, proposer, quorums, register
-from kvnode.core.conditional.acceptor import KeyAcceptor
-from kvnode.core.conditional.eligibility import Eligibility
-from kvnode.core.conditional.proposer import KeyProposer
-from kvnode.core.conditional.round import Phase, Round
-from kvnode.core.messages import ReplicaWrite, Status, WriteKind
+from kvnode.core.jobs.reaping.reap_proof import ReapProof
+from kvnode.core.messages.events import ReplicaWrite, Status, WriteKind
 from kvnode.core.node import Node
-from kvnode.core.reaping.reap_proof import ReapProof
 from kvnode.core.replica.fences import Fences
 from kvnode.core.replica.paxos_marks import Marks, PaxosMarks
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.conditional import apply, proposer, quorums, register
+from kvnode.core.requests.conditional.acceptor import KeyAcceptor
+from kvnode.core.requests.conditional.eligibility import Eligibility
+from kvnode.core.requests.conditional.proposer import KeyProposer
+from kvnode.core.requests.conditional.round import Phase, Round
 from kvnode.core.versions import paxos_note, receipts
 from kvnode.core.versions.dvvset import Vote
 from kvnode.core.versions.hlc import LOGICAL_BITS

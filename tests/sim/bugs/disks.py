@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     Instant,
     NodeNumber,
@@ -18,11 +18,11 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.node import Node
-from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica import replica
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 from kvnode.core.versions.record import DamagedRecord, decode

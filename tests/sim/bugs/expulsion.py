@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.rebalance import expulsion
+from kvnode.core.jobs.rebalance import expulsion
 from tests.sim.bugs.planted import Place, everywhere, mutant
 
 

@@ -3,22 +3,22 @@
 from contextlib import nullcontext
 from unittest.mock import patch
 
-from kvnode.core.feed import expiries, gaps, key_reads, page, snapshot
-from kvnode.core.feed.cursor import Place
-from kvnode.core.feed.snapshot import SnapshotPage
-from kvnode.core.journal import handoff
-from kvnode.core.journal.backfill import TimerBackfill
-from kvnode.core.journal.expiry import ExpiryScan
-from kvnode.core.journal.handoff import JournalHandoff
-from kvnode.core.journal.look_ahead import LookAhead
-from kvnode.core.journal.subscriptions import is_in_shard
-from kvnode.core.messages import WriteKind
-from kvnode.core.quorum import routes
-from kvnode.core.quorum.strict_read import StrictRead, source_quorums
+from kvnode.core.jobs.journal import handoff
+from kvnode.core.jobs.journal.backfill import TimerBackfill
+from kvnode.core.jobs.journal.expiry import ExpiryScan
+from kvnode.core.jobs.journal.handoff import JournalHandoff
+from kvnode.core.jobs.journal.look_ahead import LookAhead
+from kvnode.core.jobs.journal.subscriptions import is_in_shard
+from kvnode.core.messages.events import WriteKind
 from kvnode.core.replica.journal import Journal
 from kvnode.core.replica.journal_origin import JournalOrigin
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.feed import expiries, gaps, key_reads, page, snapshot
+from kvnode.core.requests.feed.cursor import Place
+from kvnode.core.requests.feed.snapshot import SnapshotPage
+from kvnode.core.requests.quorum import routes
+from kvnode.core.requests.quorum.strict_read import StrictRead, source_quorums
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.record import decode
 from kvnode.lifecycle import startup

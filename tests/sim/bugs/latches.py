@@ -1,7 +1,7 @@
 """Mutants of the latches."""
 
-from kvnode.core.latches import quorums, requester
-from kvnode.core.latches.table import LatchTable, can_share
+from kvnode.core.requests.latches import quorums, requester
+from kvnode.core.requests.latches.table import LatchTable, can_share
 from kvnode.runtime.peers.latches import IncomingLatches
 from tests.sim.bugs.planted import mutant
 

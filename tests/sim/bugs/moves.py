@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.antientropy.former_replica import FormerReplica
+from kvnode.core.jobs.antientropy.former_replica import FormerReplica
+from kvnode.core.jobs.reaping.reap_proof import ReapBlocker, ReapProof
 from kvnode.core.keys import Partition
-from kvnode.core.messages import NodeNumber
-from kvnode.core.reaping.reap_proof import ReapBlocker, ReapProof
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Topology

@@ -10,16 +10,16 @@ from kvclient._routing import direct_reads as client_direct
 from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._sessions import session as client_session
-from kvnode.core import backlog
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ErrorCode,
     Event,
     Failure,
     Instant,
     Outcome,
 )
-from kvnode.core.quorum.direct import DirectReader
-from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.requests.quorum.direct import DirectReader
+from kvnode.core.requests.quorum.write_op import WriteOp
+from kvnode.core.turns import backlog
 from tests.sim.bugs.planted import Place, mutant
 
 # ---- outcomes ------------------------------------------------------------------------------------

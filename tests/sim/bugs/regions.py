@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kvnode.core.antientropy import former_replica
-from kvnode.core.handoff import fallback
-from kvnode.core.integrity import damaged
+from kvnode.core.jobs.antientropy import former_replica
+from kvnode.core.jobs.integrity import damaged
+from kvnode.core.replica import fallback
 from kvnode.core.ring import member_status, targets
 from kvnode.core.ring.keyspaces import comparisons, replication_change
 from tests.sim.bugs.planted import Place, everywhere, mutant

@@ -7,21 +7,21 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from kvnode.core.antientropy import tree_rebuild
-from kvnode.core.antientropy.exchange_runner import ExchangeRunner
-from kvnode.core.handoff.delivery import Handoff
-from kvnode.core.handoff.hints import Hints
-from kvnode.core.jobs.steps import Steps
+from kvnode.core.jobs.antientropy import tree_rebuild
+from kvnode.core.jobs.antientropy.exchange_runner import ExchangeRunner
+from kvnode.core.jobs.handoff import Handoff
+from kvnode.core.jobs.reaping.reaper import ReapBlocker, ReapProof
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     NodeNumber,
 )
-from kvnode.core.quorum.write_coordinator import WriteCoordinator
-from kvnode.core.quorum.write_op import WriteOp
-from kvnode.core.reaping.reaper import ReapBlocker, ReapProof
 from kvnode.core.replica.hash_trees import HashTrees
+from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.record_store import RecordStore
+from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
+from kvnode.core.requests.quorum.write_op import WriteOp
+from kvnode.core.tasks.steps import Steps
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, absent_from, decode
 from tests.sim.bugs.planted import Place, mutant

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.liveness.disk_stall import DiskStall
+from kvnode.core.membership.liveness.disk_stall import DiskStall
 from tests.sim.bugs.planted import Place, mutant
 
 

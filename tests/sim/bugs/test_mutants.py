@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.versions import dvvset, merge
 from tests.sim import mutants
 from tests.sim.bugs.planted import Mutant, Place, everywhere, noted, planted
@@ -39,7 +39,7 @@ def test_a_function_is_replaced_wherever_it_was_imported() -> None:
     assert {
         "kvnode.core.versions.merge",
         "kvnode.core.replica.replica",
-        "kvnode.core.quorum.replies",
+        "kvnode.core.requests.quorum.replies",
     } <= owners
     assert not any(name.startswith("tests.") for name in owners)
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 from types import SimpleNamespace
 
+from kvnode.core.jobs.reaping import cleanup, reaper
 from kvnode.core.keys import is_member
-from kvnode.core.messages import Failure
-from kvnode.core.reaping import cleanup, reaper
+from kvnode.core.messages.events import Failure
 from kvnode.core.versions.types.counter import CounterState
 from kvnode.core.versions.types.header import Header
 from kvnode.redis.execution import dispatch

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from functools import reduce
 from typing import Any
 
-from kvnode.core.background_messages import Fence
-from kvnode.core.conflicts.pruning import Pruner
-from kvnode.core.conflicts.settlement import Settlement
-from kvnode.core.jobs.steps import Steps
+from kvnode.core.base.precompute import Precomputed
+from kvnode.core.jobs.conflicts.pruning import Pruner
+from kvnode.core.jobs.conflicts.settlement import Settlement
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.background import Fence
+from kvnode.core.messages.events import (
     Instant,
     NodeNumber,
     ReplicaReadReply,
@@ -19,11 +19,11 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     WriteKind,
 )
-from kvnode.core.precompute import Precomputed
-from kvnode.core.quorum import explain
-from kvnode.core.quorum.read import Effects, ReadOp
 from kvnode.core.replica import sibling_limit
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.quorum import explain
+from kvnode.core.requests.quorum.read import Effects, ReadOp
+from kvnode.core.tasks.steps import Steps
 from kvnode.core.versions import merge, resolve
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vote, find, with_vote
 from kvnode.core.versions.record import DamagedRecord, decode, encode

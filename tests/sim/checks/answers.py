@@ -26,7 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientWrite, GetResult, NodeNumber, PutResult
+from kvnode.core.messages.events import ClientWrite, GetResult, NodeNumber, PutResult
 from kvnode.core.ring.topology import Resolve, Topology
 from kvnode.core.versions.duplicates import CLIENT_BYTES, CLIENTS_MAX, EXPLICIT_MAX, WriteIdentity
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, covers

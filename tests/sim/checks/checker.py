@@ -17,10 +17,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.handoff.hints import split_hint_key
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, keyspace_of
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
     GetResult,
@@ -33,6 +32,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import DamagedEntry, key_of
+from kvnode.core.replica.hints import split_hint_key
 from kvnode.core.replica.tombstones import key_in
 from kvnode.core.ring.topology import Durability, TransferStage
 from kvnode.core.versions.duplicates import WriteIdentity

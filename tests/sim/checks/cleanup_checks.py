@@ -23,10 +23,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import COUNTER_WRITERS_KEPT
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientWrite, NodeNumber
+from kvnode.core.messages.events import ClientWrite, NodeNumber
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER, CounterState

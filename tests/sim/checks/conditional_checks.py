@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import Dot, Record

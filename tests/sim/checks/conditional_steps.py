@@ -20,13 +20,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvnode.core.batch import Family
-from kvnode.core.conditional.proposer import KeyProposer
-from kvnode.core.conditional.register import without_closed
-from kvnode.core.conditional.round import Round
-from kvnode.core.handoff.hints import decode_hint, split_hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, keyspace_of
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     NodeNumber,
     PeerMessage,
     ReplicaRead,
@@ -37,7 +33,11 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.node import Node
+from kvnode.core.replica.hints import decode_hint, split_hint_key
 from kvnode.core.replica.paxos_marks import Marks, marks_key
+from kvnode.core.requests.conditional.proposer import KeyProposer
+from kvnode.core.requests.conditional.register import without_closed
+from kvnode.core.requests.conditional.round import Round
 from kvnode.core.ring.types import VACANT
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version
 from kvnode.core.versions.paxos_note import NO_BALLOT, Ballot, ballot_of, split_ballot

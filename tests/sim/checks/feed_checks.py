@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from functools import partial, reduce
 
-from kvnode.core.batch import Family
-from kvnode.core.feed.cursor import Cursor, Place, decode_cursor
-from kvnode.core.feed.expiries import ExpiryTally
-from kvnode.core.feed_calls import ChangeKind, ChangesRequest, ChangesResult, KeyChange
-from kvnode.core.journal_messages import JournalSource
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, decode_key, is_member, is_part, keyspace_of
-from kvnode.core.messages import Failure, NodeNumber
+from kvnode.core.messages.events import Failure, NodeNumber
+from kvnode.core.messages.feed import ChangeKind, ChangesRequest, ChangesResult, KeyChange
+from kvnode.core.messages.journal import JournalSource
+from kvnode.core.requests.feed.cursor import Cursor, Place, decode_cursor
+from kvnode.core.requests.feed.expiries import ExpiryTally
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, covers, covers_all, join
 from kvnode.core.versions.merge import sync

@@ -14,9 +14,9 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.versions.dvvset import Context, Dot
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import Resolve
 from tests.sim.checks.healing import end_well, read_from_all, wait_until

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
-from kvnode.core.batch import Family
-from kvnode.core.integrity.damaged import Integrity
+from kvnode.core.base.batch import Family
+from kvnode.core.jobs.integrity.damaged import Integrity
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from tests.sim.checks.history import OK, Read
 from tests.sim.checks.invariants import (
     awaits_node_clock,

@@ -13,7 +13,7 @@ from functools import reduce
 from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, covers, join
 
 OK, NOT_APPLIED, UNCERTAIN, FAILED = "ok", "not applied", "uncertain", "failed"

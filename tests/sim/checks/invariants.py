@@ -17,9 +17,9 @@ from functools import partial
 from itertools import combinations, filterfalse, islice, permutations
 from typing import TYPE_CHECKING
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import Partition, StorageKey, decode_key, keyspace_of
-from kvnode.core.messages import Instant, NodeNumber, ReplicaWrite, WriteKind
+from kvnode.core.messages.events import Instant, NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey, keyspace_of
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, RegionState

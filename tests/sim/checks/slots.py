@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientWrite, NodeNumber, ReplicaWrite, WriteKind
+from kvnode.core.messages.events import ClientWrite, NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode
 

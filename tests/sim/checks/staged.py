@@ -5,16 +5,16 @@ Unlike mutants (tests/sim/mutants.py), this patches nothing in the store's code.
 
 from __future__ import annotations
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
     GetResult,
     Instant,
     PutResult,
 )
+from kvnode.core.replica.hints import Hint, encode_hint, hint_key
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, Record

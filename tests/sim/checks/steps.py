@@ -31,13 +31,13 @@ from collections.abc import Collection, Sequence
 from itertools import product
 from typing import TYPE_CHECKING, Protocol
 
-from kvnode.core.background_messages import Prune
-from kvnode.core.batch import Family
-from kvnode.core.conflicts.pruning import digest
-from kvnode.core.handoff.hints import decode_hint, split_hint_key
+from kvnode.core.base.batch import Family
+from kvnode.core.jobs.conflicts.pruning import digest
 from kvnode.core.keys import Partition, StorageKey, partition_of_key
-from kvnode.core.messages import NodeNumber, PeerMessage, ReplicaWrite, WriteKind
+from kvnode.core.messages.background import Prune
+from kvnode.core.messages.events import NodeNumber, PeerMessage, ReplicaWrite, WriteKind
 from kvnode.core.replica.conflict_log import decode_entry
+from kvnode.core.replica.hints import decode_hint, split_hint_key
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.sibling_limit import CROWDED_OUT
 from kvnode.core.versions.duplicates import identity_of

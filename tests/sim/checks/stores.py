@@ -16,10 +16,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import UnreadableHint, decode_hint, hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
+from kvnode.core.replica.hints import UnreadableHint, decode_hint, hint_key
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, decode_replaced
 from kvnode.core.versions.dvvset import (

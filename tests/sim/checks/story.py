@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from heapq import merge
 from operator import itemgetter
 
-from kvnode.core.background_messages import LogLosers, Prune
 from kvnode.core.keys import StorageKey, decode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.background import LogLosers, Prune
+from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
     DigestResult,

@@ -12,10 +12,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.background_messages import Fence, Prune
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.conflicts.pruning import digest
-from kvnode.core.messages import (
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.jobs.conflicts.pruning import digest
+from kvnode.core.messages.background import Fence, Prune
+from kvnode.core.messages.events import (
     Instant,
     ReplicaWrite,
     WriteKind,

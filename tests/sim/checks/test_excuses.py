@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from kvclient.bounds import BOUNDS
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.messages import (
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.messages.events import (
     Instant,
     ReplicaRead,
     ReplicaWrite,

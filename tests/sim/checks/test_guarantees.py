@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from kvproto import kv_pb2

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.settings import Limits

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ClientWrite, Instant, ReplicaWrite, WriteKind
+from kvnode.core.messages.events import ClientWrite, Instant, ReplicaWrite, WriteKind
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import Encoded, encode

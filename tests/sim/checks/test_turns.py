@@ -6,18 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.background_messages import (
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.jobs.journal.responder import DECODED_BYTES, READ_BLOCKS
+from kvnode.core.keys import encode_key
+from kvnode.core.messages.background import (
     BackgroundRequests,
     BackgroundResponses,
     Fence,
     KeysResponse,
     LogLosers,
 )
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.journal.responder import DECODED_BYTES, READ_BLOCKS
-from kvnode.core.journal_messages import JournalCopy, JournalSource
-from kvnode.core.keys import encode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ConflictsRestored,
     Instant,
     Outbox,
@@ -26,6 +25,7 @@ from kvnode.core.messages import (
     ReplicaRead,
     Resume,
 )
+from kvnode.core.messages.journal import JournalCopy, JournalSource
 from kvnode.core.node import Turn
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.paxos.acceptor import Acceptor
+from kvnode.core.membership.paxos.acceptor import Acceptor
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.ring.member_status import MemberStatus

@@ -15,20 +15,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from kvnode.core.background_messages import (
+from kvnode.core.base.batch import Family
+from kvnode.core.base.local_store import TURN_PAIRS
+from kvnode.core.constants import OWN_WRITES_MAX, SETTLING_KEYS_MAX
+from kvnode.core.jobs.journal.responder import DECODED_BYTES, READ_BLOCKS
+from kvnode.core.keys import StorageKey
+from kvnode.core.messages.background import (
     BackgroundRequests,
     BackgroundResponses,
     KeepLosers,
     KeysResponse,
     LogLosers,
 )
-from kvnode.core.batch import Family
-from kvnode.core.constants import OWN_WRITES_MAX, SETTLING_KEYS_MAX
-from kvnode.core.journal.responder import DECODED_BYTES, READ_BLOCKS
-from kvnode.core.journal_messages import JournalCopy
-from kvnode.core.keys import StorageKey
-from kvnode.core.local_store import TURN_PAIRS
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     ConflictsRestored,
     DigestResult,
@@ -39,6 +38,7 @@ from kvnode.core.messages import (
     PeerRequests,
     Resume,
 )
+from kvnode.core.messages.journal import JournalCopy
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits

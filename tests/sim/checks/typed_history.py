@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import split_hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
+from kvnode.core.replica.hints import split_hint_key
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.versions.record import DamagedRecord, metadata_of, verify
 from tests.sim.checks.excuses import Excuse, Granted

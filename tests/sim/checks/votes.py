@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from heapq import merge
 
 from kvnode.core.keys import Partition
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Topology, TransferStage

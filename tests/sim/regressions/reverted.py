@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.integrity import recovery
+from kvnode.core.jobs.integrity import recovery
 from kvnode.lifecycle import startup
 from tests.sim.bugs.planted import Place
 

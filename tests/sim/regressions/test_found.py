@@ -17,17 +17,17 @@ from kvclient._routing.operation import Operation
 from kvclient._sessions import session as sessions
 from kvclient._sessions.session import CONTEXT_HEAD_BYTES, MAC_BYTES, Pairs, Session, pack_pairs
 from kvclient.bounds import BOUNDS, Bounds
-from kvnode.core.batch import Family
-from kvnode.core.conflicts.settler import Settler
-from kvnode.core.integrity import rollback
-from kvnode.core.jobs.steps import Sleep, Steps
+from kvnode.core.base.batch import Family
+from kvnode.core.jobs.conflicts.settler import Settler
+from kvnode.core.jobs.integrity import rollback
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
+from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.lifecycle import startup
 from kvnode.runtime.peers.identity import NodeIdentity

@@ -14,17 +14,17 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.antientropy.responder import ExchangeResponder
-from kvnode.core.background_messages import TakeOver
-from kvnode.core.conflicts.settler import Settler
-from kvnode.core.integrity import rollback
-from kvnode.core.jobs.steps import Sleep, Steps
-from kvnode.core.messages import Instant, NodeNumber
-from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.quorum.read import Effects, Phase, ReadOp
-from kvnode.core.quorum.write_coordinator import WriteCoordinator
-from kvnode.core.reaping.reap_proof import ReapProof
+from kvnode.core.jobs.antientropy.responder import ExchangeResponder
+from kvnode.core.jobs.conflicts.settler import Settler
+from kvnode.core.jobs.integrity import rollback
+from kvnode.core.jobs.reaping.reap_proof import ReapProof
+from kvnode.core.messages.background import TakeOver
+from kvnode.core.messages.events import Instant, NodeNumber
 from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.requests.quorum.coordinator import Coordinator
+from kvnode.core.requests.quorum.read import Effects, Phase, ReadOp
+from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
+from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record, Version
 from kvnode.runtime.clients.service import ClientService

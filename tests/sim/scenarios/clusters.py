@@ -6,15 +6,15 @@ from collections.abc import Callable
 
 import pytest
 
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import split_hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import (
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.messages.events import (
     NodeNumber,
 )
-from kvnode.core.quorum.replication import Replication
-from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.replica.hints import split_hint_key
+from kvnode.core.requests.quorum.replication import Replication
+from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.topology import Keyspace, Resolve, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record

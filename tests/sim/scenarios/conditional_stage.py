@@ -8,8 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.batch import Family
-from kvnode.core.messages import ClientWrite, PeerMessage, ReplicaRead, ReplicaWrite, WriteKind
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.events import (
+    ClientWrite,
+    PeerMessage,
+    ReplicaRead,
+    ReplicaWrite,
+    WriteKind,
+)
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits

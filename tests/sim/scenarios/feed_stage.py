@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from unittest.mock import patch
 
-from kvnode.core.messages import WriteKind
+from kvnode.core.messages.events import WriteKind
 from kvnode.core.ring.membership import AddNode, ReplaceNode
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.types import Consistency, Keyspace, Resolve
 from kvnode.core.settings import Limits
 from tests.sim.checks.healing import end_well

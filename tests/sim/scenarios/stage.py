@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count, product
 
-from kvnode.core.background_messages import RootsRequest
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.background import RootsRequest
+from kvnode.core.messages.events import (
     Instant,
     NodeNumber,
     PeerMessage,

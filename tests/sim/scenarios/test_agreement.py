@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import WriteBatch
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.base.batch import WriteBatch
+from kvnode.core.membership.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.storage.port import Position

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import AlterKeyspace, Change
 from kvnode.core.ring.membership import RemoveNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Keyspace, TransferStage

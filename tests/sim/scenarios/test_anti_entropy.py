@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family
-from kvnode.core.messages import NodeNumber, PeerMessage, ReplicaWrite, WriteKind
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.events import NodeNumber, PeerMessage, ReplicaWrite, WriteKind
 from kvnode.core.ring.topology import Durability, Keyspace
 from kvnode.core.versions.dvvset import EMPTY
 from tests.sim.checks.checker import FAILED, OK

@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.requests.quorum.write_op import WriteOp
 from tests.sim.run import run
 from tests.sim.scenarios.clusters import sizes_of_bundles
 from tests.sim.workloads import operations as workloads

@@ -11,9 +11,9 @@ import random
 import pytest
 
 from kvclient._routing.retry import Code, Refusal
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     NodeNumber,
     PeerMessage,
     ReplicaWrite,

@@ -10,9 +10,9 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.batch import Family
-from kvnode.core.conditional import proposer
-from kvnode.core.reaping.reap_proof import ReapProof
+from kvnode.core.base.batch import Family
+from kvnode.core.jobs.reaping.reap_proof import ReapProof
+from kvnode.core.requests.conditional import proposer
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.paxos_note import make_ballot
 from kvproto.conditional import Action, Condition, ConditionalRequest

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy import streaming as slices
-from kvnode.core.antientropy.streaming import StreamReceiver
+from kvnode.core.jobs.antientropy import streaming as slices
+from kvnode.core.jobs.antientropy.streaming import StreamReceiver
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import TransferStage
 from tests.sim.checks.checker import OK

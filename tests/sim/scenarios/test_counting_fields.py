@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.messages import ReplicaWrite
+from kvnode.core.messages.events import ReplicaWrite
 from tests.sim.checks.history import OK
 from tests.sim.scenarios.stage import is_exchange
 from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging

@@ -6,7 +6,7 @@ import pytest
 
 from kvclient._routing.direct_reads import DigestMatch
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import NodeNumber, ReplicaWrite
+from kvnode.core.messages.events import NodeNumber, ReplicaWrite
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from tests.sim.checks.checker import OK, Broken, Read

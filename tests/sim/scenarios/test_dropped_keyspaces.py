@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ErrorCode
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.changes import (
     AlterKeyspace,
     Change,

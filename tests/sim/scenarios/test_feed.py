@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.core.features import CURRENT_LEVEL
-from kvnode.core.journal import handoff
-from kvnode.core.log_shares import Share
+from kvnode.core.base.log_shares import Share
+from kvnode.core.jobs.journal import handoff
+from kvnode.core.ring.features import CURRENT_LEVEL
 from kvnode.core.ring.membership import RemoveNode
 from tests.sim.run import run
 from tests.sim.scenarios.feed_stage import KEY, SINGLE, STRICT, FeedStage

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import decode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.messages import NodeNumber, ReplicaWriteReply
+from kvnode.core.messages.events import NodeNumber, ReplicaWriteReply
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Record
 from tests.sim.checks.checker import NOT_APPLIED, OK

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy import range_cursor
-from kvnode.core.antientropy.exchange import PAGE
+from kvnode.core.jobs.antientropy import range_cursor
+from kvnode.core.jobs.antientropy.exchange import PAGE
 from tests.sim.checks.checker import OK
 from tests.sim.scenarios.clusters import STRICT, cluster_of, converge
 from tests.sim.world.client import Client

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvnode.core.latches import requester
+from kvnode.core.requests.latches import requester
 from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging
 from tests.sim.workloads.latch_workload import SECOND_US, LatchWorkload
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import Instant, SessionId
+from kvnode.core.messages.events import Instant, SessionId
+from kvnode.core.messages.scans import ListedKey, ListResult
+from kvnode.core.requests.scan import coordinator, page, slices
+from kvnode.core.requests.scan.merging import merge
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.scan import coordinator, page, slices
-from kvnode.core.scan.merging import merge
-from kvnode.core.scan_messages import ListedKey, ListResult
 from kvproto import kv_pb2
 from tests.sim.checks.history import OK
 from tests.sim.checks.story import Broken

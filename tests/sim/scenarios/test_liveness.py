@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import NodeNumber
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.messages.events import NodeNumber
 from kvnode.runtime.peers.inbound import InboundLink
 from tests.sim.checks.checker import OK
 from tests.sim.scenarios.clusters import KEY, MS, NAME, S, idle_cluster_of, peer_states

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
-from kvnode.core.messages import Instant, NodeNumber, ReplicaWrite, WriteKind
+from kvnode.core.messages.events import Instant, NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version

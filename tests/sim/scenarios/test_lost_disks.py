@@ -11,10 +11,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ReplicaWriteReply
-from kvnode.core.quorum.replication import Replication
+from kvnode.core.messages.events import ReplicaWriteReply
+from kvnode.core.requests.quorum.replication import Replication
 from kvnode.core.ring.topology import Durability, Keyspace
 from tests.sim.bugs.planted import Mutant, Place, planted
 from tests.sim.checks.checker import OK

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.features import FeatureLevel
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.reaping.reaped_expiry import ReapedExpiry
-from kvnode.core.reaping.reaper import Reaper
-from kvnode.core.rebalance.rebalancer import DiskUsage
+from kvnode.core.jobs.reaping.reaped_expiry import ReapedExpiry
+from kvnode.core.jobs.reaping.reaper import Reaper
+from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.partners import constantly_watched, partners_of
 from tests.sim.checks.checker import OK
 from tests.sim.scenarios.clusters import KEY, MS, NAME, SLOPPY, S, peer_states

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from kvnode.core.constants import SIBLINGS_KEPT
-from kvnode.core.quorum import explain
+from kvnode.core.requests.quorum import explain
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvproto.timestamps import CONCURRENCY_WINDOW_MS
 from tests.sim.bugs.planted import Mutant, planted

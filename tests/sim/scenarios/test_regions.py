@@ -3,7 +3,7 @@
 import pytest
 
 from kvclient._routing.hedging import SAMPLES_LEAST
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.ring.changes import RemoveRegion
 from kvnode.core.ring.membership import ReplaceNode
 from kvnode.core.ring.types import Consistency, RegionState, Resolve

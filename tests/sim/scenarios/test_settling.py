@@ -12,7 +12,8 @@ from collections.abc import Callable
 
 import pytest
 
-from kvnode.core.background_messages import (
+from kvnode.core.jobs.conflicts.settler import Settler
+from kvnode.core.messages.background import (
     LoggedResponse,
     LogLosers,
     Prune,
@@ -20,8 +21,7 @@ from kvnode.core.background_messages import (
     StateRequest,
     StateResponse,
 )
-from kvnode.core.conflicts.settler import Settler
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ConflictsRestored,
     Instant,
     NodeNumber,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.liveness.peer import PeerState
+from kvnode.core.membership.liveness.peer import PeerState
 from tests.sim.checks.checker import OK
 from tests.sim.checks.healing import end_well
 from tests.sim.scenarios.clusters import KEY, NAME, S, idle_cluster_of, peer_states

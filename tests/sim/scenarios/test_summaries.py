@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import ReplicaWrite
+from kvnode.core.messages.events import ReplicaWrite
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import RemoveNode
 from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from tests.sim.scenarios.stage import is_exchange

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.keys import Partition
-from kvnode.core.messages import NodeNumber
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.membership import AddNode, RemoveNode, ReplaceNode, SetNode
 from kvnode.core.ring.topology import Topology
 from tests.sim.checks.history import OK

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.membership import AddNode, RemoveNode, SetNode
 from tests.sim.checks.history import OK, Read, Write
 from tests.sim.scenarios.clusters import MS, S, idle_cluster_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.checks.checker import OK
 from tests.sim.scenarios.clusters import KEY, deliver_hints, held, places, sloppy_cluster_of

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.requests import Request, Write

@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
-from kvnode.core.feed_calls import ChangesRequest, ChangesResult
-from kvnode.core.messages import ErrorCode, Failure, NodeNumber
+from kvnode.core.messages.events import ErrorCode, Failure, NodeNumber
+from kvnode.core.messages.feed import ChangesRequest, ChangesResult
 from tests.sim.checks.feed_checks import FeedView
 from tests.sim.checks.healing import describe_differences, let_data_arrive, wait_until
 from tests.sim.checks.typed_history import TypedHistory

@@ -8,7 +8,7 @@ The checks:
 
 from functools import partial
 
-from kvnode.core.latches.table import EXCLUSIVE
+from kvnode.core.requests.latches.table import EXCLUSIVE
 from kvnode.core.ring.topology import Keyspace
 from kvproto.token import token
 from tests.sim.checks.story import Broken

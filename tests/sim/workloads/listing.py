@@ -18,8 +18,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey, has_head, is_plain
-from kvnode.core.messages import NodeNumber
-from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
+from kvnode.core.messages.events import NodeNumber
+from kvnode.core.messages.scans import ClientList, ListResult, ScanDetail
 from kvnode.core.versions.dvvset import Context
 from kvproto import kv_pb2
 from tests.sim.checks.history import FAILED, OK, Level, Read

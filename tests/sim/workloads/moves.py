@@ -18,8 +18,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from kvnode.core.messages import NodeNumber
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.changes import AddRegion, AlterKeyspace, Change, RemoveRegion
 from kvnode.core.ring.membership import (
     AddNode,

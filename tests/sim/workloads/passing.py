@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvnode.core.codes import Outcome
+from kvnode.core.base.codes import Outcome
 from kvnode.core.keys import StorageKey, decode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientWrite,
     ErrorCode,

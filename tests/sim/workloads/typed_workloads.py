@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.keys import StorageKey, called
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.versions.record import DamagedRecord, decode
 from tests.sim.checks.excuses import ALL, Finding, Granted, Rule
 from tests.sim.checks.history import OK

@@ -12,9 +12,9 @@ because it never loses synced data.
 
 from __future__ import annotations
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import Partition
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from tests.sim.world.cluster import Cluster
 
 Spot = tuple[Family, bytes]

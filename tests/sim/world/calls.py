@@ -14,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvclient._routing.operation import Operation
-from kvnode.core.batch import Family
-from kvnode.core.messages import NodeNumber, SessionId
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.events import NodeNumber, SessionId
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, covers, covers_all, join

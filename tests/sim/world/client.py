@@ -31,10 +31,10 @@ from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session, _Entry
 from kvclient._transport.topology_codec import topology_of
 from kvclient.bounds import BOUNDS, Bounds
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import split_hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
+from kvnode.core.replica.hints import split_hint_key
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, covers_all, join
 from kvnode.runtime.topology_codec import encode_topology

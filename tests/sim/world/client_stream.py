@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient._transport import codec
-from kvnode.core.messages import NodeNumber, SessionId
+from kvnode.core.messages.events import NodeNumber, SessionId
 from kvproto import kv_pb2
 from tests.sim.world.calls import Call
 from tests.sim.world.front import Front

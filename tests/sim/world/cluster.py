@@ -23,9 +23,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NoReturn
 
 from kvnode.core.keys import Partition, StorageKey, keyspace_of, partition_of_key
-from kvnode.core.liveness.detector import PeerStateChange
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import (
+from kvnode.core.membership.liveness.detector import PeerStateChange
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome
+from kvnode.core.messages.events import (
     Failure,
     Instant,
     NodeNumber,
@@ -37,7 +38,6 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.node import Node
-from kvnode.core.paxos.proposal import Proposal, ProposalOutcome
 from kvnode.core.replica.dots import new_actor
 from kvnode.core.ring.changes import Change as TopologyChange
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, ReplicationSettings, Topology

@@ -26,7 +26,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.batch import Change, Family, Range, WriteBatch
+from kvnode.core.base.batch import Change, Family, Range, WriteBatch
 from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.port import (
     Position,

@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvnode.core.batch import Family
-from kvnode.core.messages import NodeNumber
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, DropKeyspace
 from tests.sim.checks.story import Broken
 from tests.sim.workloads.moves import Operator

@@ -17,8 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvnode.core.feed_calls import ChangesRequest, ChangesResult, ClientChanges
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     DigestResult,
     ErrorCode,
@@ -27,7 +26,8 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
-from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
+from kvnode.core.messages.feed import ChangesRequest, ChangesResult, ClientChanges
+from kvnode.core.messages.scans import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.codec import FORMAT
 from kvnode.runtime.clients.pipeline import ClientStream

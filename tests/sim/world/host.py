@@ -18,9 +18,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import Event, Instant, NodeNumber
+from kvnode.core.messages.events import Event, Instant, NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
 from kvnode.core.replica.hash_trees import LEAVES, fingerprint

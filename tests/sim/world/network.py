@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
-from kvnode.core.messages import NodeNumber, PeerMessage
+from kvnode.core.messages.events import NodeNumber, PeerMessage
 
 Arrival = tuple[Callable[..., None], *tuple[object, ...]]
 """The callback for an arriving frame, followed by its arguments."""

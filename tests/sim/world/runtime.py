@@ -11,10 +11,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kvnode.core.background_messages import BackgroundResponses
-from kvnode.core.feed_calls import ChangesResult
 from kvnode.core.keys import partition_of_key
-from kvnode.core.messages import (
+from kvnode.core.messages.background import BackgroundResponses
+from kvnode.core.messages.events import (
     Event,
     Failure,
     Instant,
@@ -27,9 +26,10 @@ from kvnode.core.messages import (
     SessionId,
     Status,
 )
+from kvnode.core.messages.feed import ChangesResult
+from kvnode.core.messages.scans import ListResult
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
-from kvnode.core.scan_messages import ListResult
 from kvnode.core.turns.precompute import precompute
 from kvnode.runtime.disk.threads import Done, Work
 from kvnode.runtime.peers.identity import NodeIdentity

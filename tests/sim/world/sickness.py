@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from tests.sim.workloads.plan import Fault
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.faults import Faults

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced
 from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.world.disk import Disk

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import Keyspace

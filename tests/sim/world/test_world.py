@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import NodeNumber
+from kvnode.core.base.batch import Family
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from tests.sim.bugs.planted import planted

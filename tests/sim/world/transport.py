@@ -24,10 +24,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kvnode.core.background_messages import BackgroundRequests, LogLosers
-from kvnode.core.liveness.detector import PeerStateChange
-from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import ClientWrite, Event, Instant, NodeNumber, PeerMessage, PeerRequests
+from kvnode.core.membership.liveness.detector import PeerStateChange
+from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.messages.background import BackgroundRequests, LogLosers
+from kvnode.core.messages.events import (
+    ClientWrite,
+    Event,
+    Instant,
+    NodeNumber,
+    PeerMessage,
+    PeerRequests,
+)
 from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import PLANNED_EPOCH

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import PeerCodec

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvnode.core.backlog import Backlog, Portion
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientOps, Event, Instant, Resume, SessionId
+from kvnode.core.messages.events import ClientOps, Event, Instant, Resume, SessionId
+from kvnode.core.turns.backlog import Backlog, Portion
 from kvnode.core.turns.prefetch import PrefetchKeys
 from tests.unit.core.builders import get, put
 

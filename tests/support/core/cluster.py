@@ -23,16 +23,14 @@ from collections.abc import Callable, Collection
 from itertools import count
 from typing import Any, NamedTuple
 
-from kvnode.core.background_messages import (
+from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
+from kvnode.core.messages.background import (
     EXCHANGE_REQUESTS,
     EXCHANGE_RESPONSES,
     BackgroundRequests,
     BackgroundResponses,
 )
-from kvnode.core.features import CURRENT_LEVEL
-from kvnode.core.jobs.failures import JobFailure, JobName
-from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientGet,
     ClientOps,
     ClientWrite,
@@ -48,8 +46,10 @@ from kvnode.core.messages import (
     TopologyChanged,
 )
 from kvnode.core.node import Turn
+from kvnode.core.ring.features import CURRENT_LEVEL
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
+from kvnode.core.tasks.failures import JobFailure, JobName
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.writes.put import Put

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import partition_of_key
-from kvnode.core.messages import PutResult
+from kvnode.core.messages.events import PutResult
 from kvnode.core.ring.ballots import Ballot
+from kvnode.core.tasks.failures import JobName
 from kvnode.core.writes.conditional import Conditional
 from kvproto.conditional import ConditionalRequest, decode_result
 from tests.support.core.cluster import Cluster

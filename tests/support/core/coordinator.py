@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from kvnode.core.batch import Family
-from kvnode.core.handoff.fallback import Fallback
-from kvnode.core.handoff.hints import Hints
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, partition_of_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     Failure,
     GetResult,
@@ -24,9 +22,11 @@ from kvnode.core.messages import (
     Result,
     Status,
 )
-from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.replica.fallback import Fallback
+from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record

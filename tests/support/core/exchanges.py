@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 
-from kvnode.core.antientropy.responder import PeerClocks
-from kvnode.core.background_messages import BackgroundRequests
-from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.antientropy.responder import PeerClocks
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
-from kvnode.core.messages import NodeNumber, Outbox
+from kvnode.core.messages.background import BackgroundRequests
+from kvnode.core.messages.events import NodeNumber, Outbox
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.settings import Limits
+from kvnode.core.tasks.failures import JobName
 from kvnode.core.versions.dvvset import EMPTY, Context, Record
 from kvnode.core.versions.record import encode
 from tests.support.core.cluster import Cluster

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.core.feed_calls import ChangesRequest, ChangesResult, ClientChanges
-from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import called, encode_key
+from kvnode.core.messages.feed import ChangesRequest, ChangesResult, ClientChanges
+from kvnode.core.tasks.failures import JobName
 from tests.support.core.cluster import SESSION
 from tests.support.core.conditional import conditional_cluster
 from tests.unit.core.builders import DEFAULT, SECOND_US

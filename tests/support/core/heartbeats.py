@@ -12,8 +12,8 @@ import itertools
 import random
 from collections.abc import Callable
 
-from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
-from kvnode.core.messages import Instant
+from kvnode.core.membership.liveness.detector import FailureDetector, PeerStateChange
+from kvnode.core.messages.events import Instant
 from kvnode.core.settings import Limits
 
 MINUTE_US = 60_000_000

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.jobs.failures import JobFailures
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import Event, Instant
+from kvnode.core.messages.events import Event, Instant
 from kvnode.core.node import Turn
 from kvnode.core.replica.conflict_log import ConflictLogEntry, decode_entry
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
+from kvnode.core.tasks.failures import JobFailures
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import decode
 from kvnode.lifecycle.startup import StartOptions, start_incarnation

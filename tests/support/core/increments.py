@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.messages import ClientWrite
+from kvnode.core.messages.events import ClientWrite
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import EMPTY, Record

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
+from kvnode.core.messages.scans import ClientList, ListResult, ScanDetail
 from kvnode.runtime.clients import lists
 from kvnode.runtime.clients.requests import ScanRequest
 from kvnode.runtime.clients.rights.permits import scan_for_caller

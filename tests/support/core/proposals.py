@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvnode.core.messages import Instant
-from kvnode.core.paxos.proposal import Proposal, ProposalOutcome
+from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome
+from kvnode.core.messages.events import Instant
 from kvnode.core.ring.ballots import BallotKind
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.topology import Keyspace, Topology

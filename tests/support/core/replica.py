@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.messages import Instant, ReplicaRead, ReplicaWriteReply
+from kvnode.core.messages.events import Instant, ReplicaRead, ReplicaWriteReply
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import EMPTY, Record

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kvnode.core.batch import Family
-from kvnode.core.jobs.runner import Runner
-from kvnode.core.jobs.steps import Tick
-from kvnode.core.local_store import LocalStore
-from kvnode.core.messages import Outbox
+from kvnode.core.base.batch import Family
+from kvnode.core.base.local_store import LocalStore
+from kvnode.core.messages.events import Outbox
+from kvnode.core.tasks.runner import Runner
+from kvnode.core.tasks.steps import Tick
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import NOW, WALL_MS
 

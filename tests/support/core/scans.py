@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import Outbox
-from kvnode.core.node import Node
-from kvnode.core.ring.topology import Topology
-from kvnode.core.scan_messages import (
+from kvnode.core.messages.events import Outbox
+from kvnode.core.messages.scans import (
     ClientList,
     ClientLists,
     KeyRange,
@@ -15,6 +13,8 @@ from kvnode.core.scan_messages import (
     ScanDetail,
     SliceRequest,
 )
+from kvnode.core.node import Node
+from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from tests.support.core.cluster import SESSION, Cluster, Envelope

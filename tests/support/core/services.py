@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from kvnode.core.batch import WriteBatch
-from kvnode.core.jobs.runner import Runner, TaskGroup
-from kvnode.core.jobs.steps import Tick
-from kvnode.core.local_store import LocalStore
-from kvnode.core.messages import Instant, Outbox
-from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.base.batch import WriteBatch
+from kvnode.core.base.local_store import LocalStore
+from kvnode.core.base.request_ids import RequestIdAllocator
+from kvnode.core.messages.events import Instant, Outbox
+from kvnode.core.tasks.runner import Runner, TaskGroup
+from kvnode.core.tasks.steps import Tick
 from tests.support.fakes.spaces import Spaces
 from tests.unit.core.builders import NOW, WALL_MS
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     PeerClock,
     PeerRequests,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from kvnode.core.rebalance.steps import due
+from kvnode.core.jobs.rebalance.steps import due
 from kvnode.core.ring.assignment.ownership import assign
 from kvnode.core.ring.changes import Change, changed
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up

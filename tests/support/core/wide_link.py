@@ -5,9 +5,9 @@ from __future__ import annotations
 import heapq
 from itertools import count, groupby
 
-from kvnode.core.background_messages import EXCHANGE_REQUESTS, EXCHANGE_RESPONSES
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import Instant, PeerRoundTrip
+from kvnode.core.messages.background import EXCHANGE_REQUESTS, EXCHANGE_RESPONSES
+from kvnode.core.messages.events import Instant, PeerRoundTrip
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import encode

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from kvnode.core.messages import PutResult
+from kvnode.core.messages.events import PutResult
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.runtime.access.principals import ANYBODY

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from threading import Lock
 
-from kvnode.core.batch import Change, Family, WriteBatch
+from kvnode.core.base.batch import Change, Family, WriteBatch
 from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.port import (
     OnRead,

@@ -6,8 +6,8 @@ import asyncio
 import functools
 from typing import Any
 
-from kvnode.core.liveness.cluster_time import ClusterTime
-from kvnode.core.messages import Event
+from kvnode.core.membership.liveness.cluster_time import ClusterTime
+from kvnode.core.messages.events import Event
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.tracing import Tracing
 

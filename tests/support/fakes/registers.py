@@ -15,8 +15,8 @@ from kvclient._base.key_names import Entry
 from kvclient._calls.claim_cursors import ClaimCursors
 from kvclient._calls.cleanups import AsyncCleanups, Cleanups
 from kvclient._routing.conditional import NextStep
-from kvnode.core.conditional.apply import Attempt, apply_batch
-from kvnode.core.conditional.register import Register
+from kvnode.core.requests.conditional.apply import Attempt, apply_batch
+from kvnode.core.requests.conditional.register import Register
 from kvproto import kv_pb2 as pb
 
 LOSE_REQUEST, LOSE_RESPONSE, REFUSE = "lose request", "lose response", "refuse"

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 from sortedcontainers import SortedDict
 
-from kvnode.core.batch import Change, Family, Range
+from kvnode.core.base.batch import Change, Family, Range
 from kvnode.storage.memory import SortedSpaces
 from kvnode.storage.port import (
     Found,

@@ -15,25 +15,25 @@ import sys
 from pathlib import Path
 
 from kvnode.cli.main import main
-from kvnode.core.antientropy import exchange_runner
-from kvnode.core.antientropy.schedule import ExchangeSchedule
-from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
-from kvnode.core.conflicts.settler import Settler
-from kvnode.core.eviction.evictor import Evictor
-from kvnode.core.handoff.delivery import Handoff
-from kvnode.core.integrity.scrub import Scrub
-from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.request_tags import job_of_request
-from kvnode.core.jobs.steps import Sleep
-from kvnode.core.journal.expiry import ExpiryScan
-from kvnode.core.keyspace_cleanup import KeyspaceCleanup
-from kvnode.core.local_store import LocalStore
+from kvnode.core.base.local_store import LocalStore
+from kvnode.core.jobs.antientropy import exchange_runner
+from kvnode.core.jobs.antientropy.schedule import ExchangeSchedule
+from kvnode.core.jobs.antientropy.tree_rebuild import TreeRebuilder
+from kvnode.core.jobs.conflicts.settler import Settler
+from kvnode.core.jobs.eviction.evictor import Evictor
+from kvnode.core.jobs.handoff import Handoff
+from kvnode.core.jobs.integrity.scrub import Scrub
+from kvnode.core.jobs.journal.expiry import ExpiryScan
+from kvnode.core.jobs.keyspace_cleanup import KeyspaceCleanup
+from kvnode.core.jobs.reaping.reaper import Reaper
+from kvnode.core.jobs.rebalance.rebalancer import Rebalancer
+from kvnode.core.jobs.summaries.cache import SummaryCache
 from kvnode.core.node import Node
-from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.reaping.reaper import Reaper
-from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
-from kvnode.core.summaries.cache import SummaryCache
+from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.tasks.failures import JobName
+from kvnode.core.tasks.request_tags import job_of_request
+from kvnode.core.tasks.steps import Sleep
 from tests.support.processes.lowered_node import replace_constants
 
 PROGRAM = (sys.executable, "-m", "tests.support.processes.buggy_node")

@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 
 from kvnode.cli.main import main
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.lifecycle import opening
 from kvnode.storage import engine
 from kvnode.storage.engine import RocksEngine

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import rocksdict
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from tests.support.allocations import heap_bytes
 from tests.support.census import take_census
 from tests.support.processes.lowered_node import replace_constants

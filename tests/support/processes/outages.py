@@ -23,7 +23,7 @@ from pathlib import Path
 
 import kvclient
 from kvclient.testing import Cluster
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import KeyName, StorageKey, decode_key, encode_key, partition_of_key
 from kvnode.core.versions import record
 from kvnode.core.versions.types.counter import COUNTER

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 import kvclient
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.versions.record import decode
 from kvnode.storage.engine import open_read_only

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from kvnode.core.conditional.acceptor import KeyAcceptor
-from kvnode.core.conditional.eligibility import Eligibility
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientGet, ClientWrite, Instant, ReplicaWrite, WriteKind
-from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.messages.events import ClientGet, ClientWrite, Instant, ReplicaWrite, WriteKind
 from kvnode.core.replica.replica import AppliedWrite
+from kvnode.core.requests.conditional.acceptor import KeyAcceptor
+from kvnode.core.requests.conditional.eligibility import Eligibility
+from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
 from kvnode.core.ring.types import Consistency, Region

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.messages import PutResult
+from kvnode.core.messages.events import PutResult
 from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import KEY
 

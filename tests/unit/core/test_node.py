@@ -6,19 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.background_messages import (
+from kvnode.core.base.batch import Family
+from kvnode.core.constants import SERVED_US
+from kvnode.core.keys import partition_of_key
+from kvnode.core.messages.background import (
     BackgroundRequests,
     PartitionRoot,
     RootComparison,
     RootsRequest,
     RootsResponse,
 )
-from kvnode.core.batch import Family
-from kvnode.core.constants import SERVED_US
-from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.request_tags import job_tag
-from kvnode.core.keys import partition_of_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
     Event,
@@ -44,6 +42,8 @@ from kvnode.core.node import Turn
 from kvnode.core.replica.hash_trees import fingerprint
 from kvnode.core.replica.node_clock import ClockReport, NodeClock
 from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
+from kvnode.core.tasks.failures import JobName
+from kvnode.core.tasks.request_tags import job_tag
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
 from tests.support.core.host import Host

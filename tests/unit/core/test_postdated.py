@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import WriteKind
+from kvnode.core.messages.events import WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, covers

@@ -7,15 +7,15 @@ from functools import partial
 
 import pytest
 
-from kvnode.core.conditional.proposer import ProposerStats
-from kvnode.core.eviction.leaders import Leaders
-from kvnode.core.jobs.failures import JobName
-from kvnode.core.key_ranges import keys_of
-from kvnode.core.latches.quorums import choose_quorum
-from kvnode.core.messages import ErrorCode, Failure, PutResult, ReplicaWrite
+from kvnode.core.jobs.eviction.leaders import Leaders
+from kvnode.core.messages.events import ErrorCode, Failure, PutResult, ReplicaWrite
+from kvnode.core.requests.conditional.proposer import ProposerStats
+from kvnode.core.requests.key_ranges import keys_of
+from kvnode.core.requests.latches.quorums import choose_quorum
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.quorums import Scope, on_behalf_of
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.tasks.failures import JobName
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
 from kvproto.conditional import Action, Condition, Verdict

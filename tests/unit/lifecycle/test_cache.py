@@ -12,7 +12,7 @@ import kvclient
 from kvclient._calls.raw_keyspace import RawKeyspace
 from kvclient.bounds import KEY_BYTES
 from kvnode.cli.backup.settings import limit_lifted
-from kvnode.core.keyspace_cleanup import KeyspaceCleanup
+from kvnode.core.jobs.keyspace_cleanup import KeyspaceCleanup
 from tests.unit.lifecycle.builders import Cluster
 from tests.unit.runtime.builders import until
 

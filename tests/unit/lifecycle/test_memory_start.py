@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.membership.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.changes import NameVoter, changed
 from kvnode.core.settings import Limits

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.ring.topology import FIRST_EPOCH, Consistency, Keyspace

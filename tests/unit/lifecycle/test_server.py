@@ -19,10 +19,10 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2
 
-from kvnode.core.antientropy.schedule import ExchangeSchedule
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import TURN_GAP_MS_MOST
-from kvnode.core.messages import PeerClock
+from kvnode.core.jobs.antientropy.schedule import ExchangeSchedule
+from kvnode.core.messages.events import PeerClock
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.pump import Pump

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
-from kvnode.core.paxos.acceptor import VOTER
+from kvnode.core.membership.paxos.acceptor import VOTER
 from kvnode.core.replica.fences import FENCES
 from kvnode.core.replica.paxos_marks import Marks, marks_key
 from kvnode.core.settings import Limits

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.replica.proofs import UNPROVEN, mark_all_unproven
 from kvnode.lifecycle.store_completeness import judge, note_failed_sync, this_boot
 from kvnode.storage.damage import known_damage, note_damage

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import WARM_KEY_BYTES_MAX, WARM_KEYS, WARM_STEP
 from kvnode.lifecycle.warm_start import WarmStart
 from kvnode.storage.port import OnRead

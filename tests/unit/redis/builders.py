@@ -8,9 +8,9 @@ from typing import Any, Self, cast
 
 from argon2 import PasswordHasher
 
-from kvnode.core.latches.table import LatchTable
+from kvnode.core.requests.latches.table import LatchTable
+from kvnode.core.ring.rights import User
 from kvnode.core.ring.topology import Topology
-from kvnode.core.users.rights import User
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
 from kvnode.redis.execution.dispatch import prepare
 from kvnode.redis.procedures.steps import Steps

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.constants import CHANGES_KNOWN
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import ErrorCode, Failure, Outcome
-from kvnode.core.users.rights import Right, Role
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.ring.rights import Right, Role
 from tests.support.clients.resp import Error
 from tests.unit.core.builders import DEFAULT, topology
 from tests.unit.redis.builders import on_a_node

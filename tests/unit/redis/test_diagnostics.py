@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.redis.commands import key_estimates, server
 from kvnode.redis.execution import dispatch
 from kvnode.redis.monitoring.slow_log import ENTRIES_MAX

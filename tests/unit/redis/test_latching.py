@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvnode.core.latches.requester import PART_LATCHES_MAX
+from kvnode.core.requests.latches.requester import PART_LATCHES_MAX
 from kvnode.redis.execution.latch_modes import LATCHED_MEMBERS_MAX
 from kvnode.redis.isolation import scripts
 from kvnode.redis.values import latching

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX
 from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import PASSWORD, PASSWORD_HASH, certificate, on_a_node

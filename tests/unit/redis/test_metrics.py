@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client import CollectorRegistry
 
-from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.redis.monitoring.spans import with_span
 from kvnode.redis.monitoring.stats import outcome_of
 from kvnode.redis.procedures.steps import error_of

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.feed_calls import ChangeKind, ChangesResult, KeyChange
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import GetResult
+from kvnode.core.messages.events import GetResult
+from kvnode.core.messages.feed import ChangeKind, ChangesResult, KeyChange
+from kvnode.core.ring.rights import Right, Role
 from kvnode.core.ring.topology import Evict
-from kvnode.core.users.rights import Right, Role
 from kvnode.core.writes.put import Put
 from kvnode.redis.cluster import expiries
 from kvnode.redis.cluster.event_channels import CLASS_OF
@@ -234,7 +234,7 @@ async def test_remembered_expiries_and_those_before_the_subscription_are_dropped
     monkeypatch.setattr(expiries, "wall_ms", lambda: 5)
     pages = asyncio.Queue()
     pages.put_nowait(ChangesResult(0, (old, a, b, a, a_again, b, a), b"next", True, False))
-    monkeypatch.setattr("kvnode.core.feed.expiries.REMEMBERED_EXPIRIES", 2)
+    monkeypatch.setattr("kvnode.core.requests.feed.expiries.REMEMBERED_EXPIRIES", 2)
     monkeypatch.setattr(site.clients.feeds, "changes", lambda *_, **__: pages.get())
     _, subscriber = await subscribed(site, "Ex")
     assert [(await subscriber.receive())[-1] for _ in range(4)] == [b"a", b"b", b"a", b"a"]

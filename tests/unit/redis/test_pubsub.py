@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.redis.cluster import broker
 from kvnode.redis.cluster.broker import Kind
 from kvnode.runtime.access.principals import Principal

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.core.features import CURRENT_LEVEL
+from kvnode.core.ring.features import CURRENT_LEVEL
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.homes import replicas_of, serve

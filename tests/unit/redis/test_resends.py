@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.redis.execution.latch_modes import modes_of_keys
 from kvnode.redis.values import latching
 from kvnode.runtime.clients.validation import InvalidOperation

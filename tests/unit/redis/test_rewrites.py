@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 
 from kvnode.core.keys import encode_key, is_plain, partition_of_key
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.topology import Keyspace, Resolve
-from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.writes.put import Put
 from kvnode.redis.values import leases, rewrites
 from kvnode.runtime.clients.requests import ConditionalCall, Read, ScanRequest, Write

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.runtime.clients.rights.permits import AuthorizingValidator
 from kvproto.token import token
 from tests.support.clients.resp import Error

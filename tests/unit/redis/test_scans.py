@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvnode.core.users.rights import Right, Role
+from kvnode.core.ring.rights import Right, Role
 from kvnode.redis.commands import scans
 from kvproto.token import token_bytes
 from tests.unit.redis.builders import on_a_node

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from kvnode.browser.service import KeyBrowser
-from kvnode.core.quorum.internal_requests import INTERNAL
-from kvnode.core.quorum.usage import Usage
+from kvnode.core.requests.quorum.internal_requests import INTERNAL
+from kvnode.core.requests.quorum.usage import Usage
 from kvnode.core.ring.topology import Evict
 from kvnode.core.writes.put import Put
 from kvnode.redis.procedures.driver import Driver

@@ -12,15 +12,15 @@ from itertools import count
 
 import pytest
 
-from kvnode.core.background_messages import BackgroundRequests, EvictKeys, Victim
-from kvnode.core.jobs.steps import Fetch, Wait
+from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ErrorCode
-from kvnode.core.quorum.refusals import refused
-from kvnode.core.rebalance.rebalancer import DiskUsage
+from kvnode.core.messages.background import BackgroundRequests, EvictKeys, Victim
+from kvnode.core.messages.events import ErrorCode
+from kvnode.core.requests.quorum.refusals import refused
 from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.ring.rights import Role
 from kvnode.core.ring.topology import Evict
-from kvnode.core.users.rights import Role
+from kvnode.core.tasks.steps import Fetch, Wait
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.execution.admission import FREEING
 from kvnode.redis.execution.table import all_commands
@@ -390,7 +390,7 @@ async def evictor_rests(site):
 @for_cases(*COMMANDS, *TRANSACTIONS, *READS)
 @pytest.mark.parametrize("is_isolated", [True, False], ids=["isolated", "not isolated"])
 async def test_evictor_runs(case, is_isolated, monkeypatch):
-    monkeypatch.setattr("kvnode.core.eviction.evictor.WARM_UP_US", 0)
+    monkeypatch.setattr("kvnode.core.jobs.eviction.evictor.WARM_UP_US", 0)
     async with site_with(max_bytes=LIMIT, evict=Evict.LRU, isolate_commands=is_isolated) as site:
         model, expected = await undisturbed(site, case)
         states = await model.state()

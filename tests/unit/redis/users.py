@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.runtime.access.principals import Principal
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.rights.permits import AuthorizingValidator

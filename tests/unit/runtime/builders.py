@@ -14,13 +14,13 @@ from typing import Any, Self
 import grpc
 from google.protobuf.message import Message
 
-from kvnode.core.feed_calls import ChangesResult
-from kvnode.core.handoff.hints import Hints
-from kvnode.core.messages import Failure, Instant, NodeNumber, PeerMessage, Result, SessionId
+from kvnode.core.messages.events import Failure, Instant, NodeNumber, PeerMessage, Result, SessionId
+from kvnode.core.messages.feed import ChangesResult
+from kvnode.core.messages.scans import ListResult
 from kvnode.core.node import Node
+from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.ring.topology import Keyspace, NodeId, Topology
-from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator

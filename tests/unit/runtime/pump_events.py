@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from kvnode.core.messages import ClientOps, Instant, SessionId
+from kvnode.core.messages.events import ClientOps, Instant, SessionId
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.runtime.pump import now_us, wall_ms
 from tests.unit.core.builders import get, put, topology

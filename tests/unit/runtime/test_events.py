@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvnode.core.background_messages import BackgroundResponses, HashesResponse
-from kvnode.core.messages import (
+from kvnode.core.messages.background import BackgroundResponses, HashesResponse
+from kvnode.core.messages.events import (
     PeerReplies,
     PeerRequests,
     PeerUp,

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvnode.core.background_messages import TakeOver
 from kvnode.core.constants import FLUSH_MS_MOST
 from kvnode.core.keys import Partition
-from kvnode.core.messages import ReplicaWriteReply, Status
-from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.messages.background import TakeOver
+from kvnode.core.messages.events import ReplicaWriteReply, Status
+from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.memory_budget import MemoryBudget

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import TURN_OPERATIONS
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     ErrorCode,
     Failure,

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     ErrorCode,
     Failure,
@@ -205,7 +205,7 @@ async def test_why_late_names_the_disk_read_or_sync_that_is_overdue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvnode.runtime.pump._LATE_US", -1)
-    monkeypatch.setattr("kvnode.core.backlog.TURN_BYTES", 0)
+    monkeypatch.setattr("kvnode.core.turns.backlog.TURN_BYTES", 0)
     driven = Driven(alone())
     reasons = [driven.pump.why_late]
     disk = SlowDisk(driven.engine, KEY)
@@ -234,7 +234,7 @@ async def test_why_late_names_the_disk_read_or_sync_that_is_overdue(
 async def test_reads_of_large_records_are_spread_over_several_turns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvnode.core.backlog.TURN_BYTES", 1_000)
+    monkeypatch.setattr("kvnode.core.turns.backlog.TURN_BYTES", 1_000)
     driven = Driven(alone())
     keys = [encode_key("default", b"%d" % number) for number in range(9)]
     puts = [write(bytes(900), number + 1).puts[0] for number in range(9)]

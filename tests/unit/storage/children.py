@@ -10,7 +10,7 @@ from pathlib import Path
 
 import rocksdict
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.engine import open_engine, open_read_only
 from kvnode.storage.port import StorageError

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Change, Family
+from kvnode.core.base.batch import Change, Family
 from kvnode.storage import compaction_policy
 from kvnode.storage.compaction import CALM_POLLS, MERGED_FROM, Compactor
 from kvnode.storage.compaction_policy import disk_bytes, free_bytes

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import rocksdict
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced, StorageFull

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Change, Family, Range
+from kvnode.core.base.batch import Change, Family, Range
 from kvnode.storage import durable
 from kvnode.storage.chunks import ChunkedStore
 from kvnode.storage.engine import RocksEngine, open_engine

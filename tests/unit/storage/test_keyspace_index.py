@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvnode.core.batch import Family, is_end
+from kvnode.core.base.batch import Family, is_end
 from kvnode.core.constants import SCAN_BYTES
 from kvnode.core.keys import encode_key, keyspace_of, partition_bounds
 from kvnode.storage import keyspace_index

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 import rocksdict
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
 from kvnode.storage import rocks
 from kvnode.storage.engine import open_engine

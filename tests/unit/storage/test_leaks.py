@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.storage.engine import open_engine
 from kvnode.storage.port import ReadFailure, StorageError
 from kvnode.storage.rocks import BLOB_BYTES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.storage.port import StorageFull, StorageStalled
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.stores import put

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import StorageFenced, scan_all
 

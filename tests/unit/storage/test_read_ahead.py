@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import TURN_BYTES
 from kvnode.storage.engine import RocksEngine
 from kvnode.storage.port import Found, ReadFailure, StorageDamaged

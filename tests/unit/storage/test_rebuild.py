@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.jobs.keyspace_cleanup import CLEANED
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.keyspace_cleanup import CLEANED
 from kvnode.core.replica.journal_format import STATE, block_key
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
@@ -148,7 +148,8 @@ def test_rebuild_recreates_the_conflict_index_from_the_records(path: Path) -> No
     rebuild(path, "doubt", tuning=TUNING)
     with opened(path) as engine:
         assert engine.scan(Family.CONFLICTS, b"", None, 9) == [(torn[0], b"")]
-        # The tombstone index is recreated with the trees (kvnode.core.antientropy.tree_rebuild).
+        # The tombstone index is recreated with the trees
+        # (kvnode.core.jobs.antientropy.tree_rebuild).
         assert engine.scan(Family.TOMBSTONES, b"", None, 9) == []
 
 

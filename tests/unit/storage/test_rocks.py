@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import rocksdict
 
-from kvnode.core.batch import Change, Family
+from kvnode.core.base.batch import Change, Family
 from kvnode.storage.port import (
     StorageDamaged,
     StorageError,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Change, Family
+from kvnode.core.base.batch import Change, Family
 from kvnode.storage.port import ReadFailure, StorageDamaged
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.spaces import Spaces

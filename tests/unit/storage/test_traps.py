@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 import rocksdict
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage import rocks
 from kvnode.storage.engine import open_engine, open_read_only
 from kvnode.storage.port import (

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage.wal_format import BLOCK_BYTES, HEADER_BYTES
 from tests.support.stores import copy_live, newest, opened, run_child, set_byte
 

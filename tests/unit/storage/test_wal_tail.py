@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.storage.wal_tail import SequenceRange, TornLog, WalTail, find_hole, tail_of
 from tests.support.stores import (
     copy_live,

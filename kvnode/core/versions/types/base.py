@@ -24,7 +24,7 @@ class EncodedState(NamedTuple):
 
 
 class CleanupRule(ABC):
-    """What a CRDT may discard once all its replicas agree (kvnode.core.reaping.cleanup)."""
+    """What a CRDT may discard once all its replicas agree (kvnode.core.jobs.reaping.cleanup)."""
 
     @abstractmethod
     def due(self, versions: Sequence[Version]) -> int | None:

@@ -446,7 +446,7 @@ class Counter(Crdt[CounterState]):
         """Merge a key's versions into one state.
 
         A conditional write takes over the cut of the base that it replaces, so increments that were
-        reset stay so (kvnode.core.conditional.remnants).
+        reset stay so (kvnode.core.requests.conditional.remnants).
         """
         for proposal in versions:
             if proposal.extension and is_proposal(proposal.extension):

@@ -3,7 +3,7 @@
 A counter keeps a total for each writer, also after a delete, because a writer that continues would
 otherwise bring its whole total back. A writer's id says when the writer ends
 (kvproto.counter_writers). After that its total is final, and the cleanup job
-(kvnode.core.reaping.cleanup) can do one of two things:
+(kvnode.core.jobs.reaping.cleanup) can do one of two things:
 
 - *Fold* the ended writers into one sum. The counter's value does not change.
 - *Close* a deleted or expired counter whose writers have all ended. The result is a tombstone

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from kvnode.core.messages import Failure, Outcome
+from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute, together
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries

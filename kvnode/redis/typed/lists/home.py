@@ -15,7 +15,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
-from kvnode.core.summaries.summary import Question
+from kvnode.core.jobs.summaries.summary import Question
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, execute, wait
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries

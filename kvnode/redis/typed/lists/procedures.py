@@ -11,7 +11,7 @@ from functools import wraps
 from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
-from kvnode.core.messages import Failure, Outcome
+from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute, without_use
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries

@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from kvnode.core.features import FeatureLevel
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import COMMAND_ID_BYTES

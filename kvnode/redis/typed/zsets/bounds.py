@@ -17,7 +17,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from kvnode.core.messages import GetResult
+from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.writes.put import Put
 from kvnode.redis.procedures.steps import Steps, execute

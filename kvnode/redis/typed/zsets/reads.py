@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
-from kvnode.core.summaries.summary import Question
+from kvnode.core.jobs.summaries.summary import Question
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import Member, TypedKey

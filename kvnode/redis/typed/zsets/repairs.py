@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvnode.core.constants import PAGE_KEYS
-from kvnode.core.messages import GetResult
+from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.header import Header

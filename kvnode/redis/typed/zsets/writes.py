@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from kvnode.core.messages import Failure
+from kvnode.core.messages.events import Failure
 from kvnode.redis.procedures.steps import Steps, as_node, error_of, write_all
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvnode.core.keys import decode_key, is_member, is_plain
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
 from kvnode.runtime.admin.web_ui.timeline import HOUR_STEP_S, Timeline
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies

@@ -14,7 +14,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from kvnode.core.messages import Instant, NodeNumber
+from kvnode.core.messages.events import Instant, NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import KEYSPACE_SETTINGS

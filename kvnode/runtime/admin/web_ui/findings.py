@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.headroom import FULL
 from kvnode.core.ring.layout_report import RACK_ADVICE
 from kvnode.core.ring.topology import Member

@@ -22,9 +22,9 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from kvnode.core.messages import NodeNumber
+from kvnode.core.jobs.rebalance.blockers import waiting
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
-from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.headroom import FailureImpact, Health, ReplicaOverlap, location
 from kvnode.core.ring.topology import Keyspace, Member, Topology
 from kvnode.runtime.admin.web_ui.event_log import merge_events

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.headroom import FailureImpact, ReplicaOverlap
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.runtime.clients.latencies import BOUNDS_US

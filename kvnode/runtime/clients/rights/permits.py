@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvnode.core.keys import decode_key, is_part
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientDigest,
     ClientGet,
     ClientWrite,
@@ -23,10 +23,10 @@ from kvnode.core.messages import (
     ErrorCode,
     Failure,
 )
+from kvnode.core.messages.scans import ClientList, ScanDetail
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.ring.rights import Role, User
 from kvnode.core.ring.topology import Topology
-from kvnode.core.scan_messages import ClientList, ScanDetail
-from kvnode.core.users.rights import Role, User
 from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.access.principals import CALLER, Principal, denial, login_failed
 from kvnode.runtime.clients.requests import ScanRequest

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
 from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.changes import CreateKeyspace, RemoveNode
 from tests.sim.bugs.planted import history

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import Event, PeerRequests
-from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.membership.paxos.proposal import ProposalResult
+from kvnode.core.messages.events import Event, PeerRequests
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.topology import Keyspace, TransferStage
 from tests.sim.bugs.planted import Mutant, history, planted

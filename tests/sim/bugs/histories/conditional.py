@@ -11,8 +11,8 @@ from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
-from kvnode.core.batch import Family
-from kvnode.core.messages import Instant
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.topology import Durability, Keyspace
 from kvproto.conditional import Action, Condition, ConditionalRequest

@@ -10,8 +10,8 @@ from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
-from kvnode.core.feed.cursor import decode_cursor
 from kvnode.core.replica.journal import Journal
+from kvnode.core.requests.feed.cursor import decode_cursor
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.membership import RemoveNode, SetNode
 from kvnode.core.ring.topology import Resolve

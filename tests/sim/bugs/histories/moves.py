@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from kvnode.core.background_messages import KeysResponse
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
+from kvnode.core.messages.background import KeysResponse
+from kvnode.core.messages.events import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Keyspace, Transfer

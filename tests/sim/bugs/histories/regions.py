@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from kvnode.core.batch import Family
-from kvnode.core.messages import NodeNumber, PeerMessage
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.events import NodeNumber, PeerMessage
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.membership import RemoveNode, SetNode
 from kvnode.core.ring.types import Consistency

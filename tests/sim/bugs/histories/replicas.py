@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
-from kvnode.core.background_messages import HashesResponse, KeysResponse
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
+from kvnode.core.messages.background import HashesResponse, KeysResponse
 from tests.sim.bugs.planted import history
 from tests.sim.checks.history import OK
 from tests.sim.scenarios.clusters import KEY, NAME, STRICT, cluster_of

@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import partial
 from unittest.mock import patch
 
-from kvnode.core.messages import ReplicaRead
+from kvnode.core.messages.events import ReplicaRead
 from kvnode.redis.isolation import watching
 from tests.sim.bugs.planted import history
 from tests.sim.checks.typed_queues import MOVED

@@ -12,7 +12,7 @@ from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.scan_position import ScanPosition, write_cursor
 from kvclient.errors import InvalidRequest
 from kvnode.core.keys import encode_key
-from kvnode.core.scan_messages import ListResult
+from kvnode.core.messages.scans import ListResult
 from kvnode.runtime.clients import scans
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2

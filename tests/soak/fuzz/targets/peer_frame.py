@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ErrorCode,
     Failure,
     Outcome,

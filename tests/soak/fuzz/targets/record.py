@@ -14,9 +14,9 @@ from itertools import pairwise
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import encode_key, head_of, is_storage_key
+from kvnode.core.messages.scans import KeyRange
 from kvnode.core.replica import replica
-from kvnode.core.scan.slices import sliced_py
-from kvnode.core.scan_messages import KeyRange
+from kvnode.core.requests.scan.slices import sliced_py
 from kvnode.core.versions import record as records
 from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced
 from kvnode.core.versions.dvvset import Context, Dot

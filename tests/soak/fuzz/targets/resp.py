@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.redis.execution.table import all_commands
 from tests.soak.fuzz.inputs import pieces, run_in_loop
 from tests.support.clients.resp import INCOMPLETE, packed

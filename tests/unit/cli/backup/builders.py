@@ -9,8 +9,8 @@ from kvnode.cli.backup.resume import find_resume_point
 from kvnode.cli.backup.segments import packed
 from kvnode.cli.backup.typed_keys import without_deleted_members
 from kvnode.cli.progress import Lines
-from kvnode.core.messages import Failure
-from kvnode.core.scan_messages import ScanDetail
+from kvnode.core.messages.events import Failure
+from kvnode.core.messages.scans import ScanDetail
 from kvnode.redis.procedures.steps import sleep
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.lists import encode_page

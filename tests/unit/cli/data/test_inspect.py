@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp

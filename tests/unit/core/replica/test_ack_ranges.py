@@ -6,12 +6,18 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWriteReply, Status
+from kvnode.core.messages.events import (
+    Outbox,
+    PeerRequests,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Status,
+)
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.writes.increment import Increment

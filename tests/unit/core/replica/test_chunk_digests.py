@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core.base.local_store import Page
 from kvnode.core.constants import SUMMED_MAX
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.local_store import Page
 from kvnode.core.replica import chunk_digests
 from kvnode.core.replica.chunk_digests import ChunkDigests, begins_run, differing
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import LOGGED_NAMES_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.conflict_log import (

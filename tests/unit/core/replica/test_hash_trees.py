@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.antientropy.tree_rebuild import TreeRebuild
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.local_store import Page
 from kvnode.core.constants import TREE_RING, TREE_STEP
+from kvnode.core.jobs.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.keys import Partition
-from kvnode.core.local_store import Page
 from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,
     GROUPS,

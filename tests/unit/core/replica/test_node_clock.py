@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
 from kvnode.core.replica.node_clock import BadClockReport, ClockReport, MissingDots, NodeClock

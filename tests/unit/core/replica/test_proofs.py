@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage

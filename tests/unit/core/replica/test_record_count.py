@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.replica.record_count import RECORDS

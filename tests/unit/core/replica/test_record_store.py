@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
+from kvnode.core.base.request_ids import RequestIdAllocator
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.hash_trees import fingerprint, trees_of
@@ -15,7 +16,6 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.replica.record_store import RecordStore, UnreadableRecord
 from kvnode.core.replica.tombstones import due_at, key_at, reaped_of
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import (
     Keyspace,
     OwnerTerm,

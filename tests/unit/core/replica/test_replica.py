@@ -7,10 +7,10 @@ import struct
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
 from kvnode.core.keys import encode_key, partition_of_key
-from kvnode.core.messages import ReplicaRead, ReplicaWriteReply, Status, WriteKind
+from kvnode.core.messages.events import ReplicaRead, ReplicaWriteReply, Status, WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.duplicates import drop_duplicates

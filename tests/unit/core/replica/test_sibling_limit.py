@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import SIBLINGS_KEPT
 from kvnode.core.replica import sibling_limit
 from kvnode.core.replica.conflict_log import ConflictLog, decode_entry

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.messages import Status
+from kvnode.core.messages.events import Status
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Vote
 from kvnode.core.versions.record import decode, encode
 from tests.support.core.c_writes import c_accept, c_put, needs_c

@@ -1,9 +1,9 @@
 """Nodes report that they are full, and a full replica finishes admitted commands within a bound."""
 
-from kvnode.core.background_messages import SpaceReport
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import Instant, Outbox
+from kvnode.core.messages.background import SpaceReport
+from kvnode.core.messages.events import Instant, Outbox
 from kvnode.core.replica.space import REPORT_INTERVAL_US, Disk
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.scopes import node_scope
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.messages import Status, WriteKind
+from kvnode.core.messages.events import Status, WriteKind
 from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode

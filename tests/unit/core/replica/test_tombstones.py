@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import partition_bounds, partition_of_key
 from kvnode.core.replica.tombstones import (
     ReapedRecord,

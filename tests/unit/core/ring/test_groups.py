@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from kvnode.core.rebalance.steps import due
+from kvnode.core.jobs.rebalance.steps import due
 from kvnode.core.ring.changes import (
     AddNode,
     AlterKeyspace,

@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from kvnode.core.paxos.recovery import is_recovery, with_recovery
-from kvnode.core.rebalance.blockers import waiting
-from kvnode.core.rebalance.steps import due, is_moving
+from kvnode.core.jobs.rebalance.blockers import waiting
+from kvnode.core.jobs.rebalance.steps import due, is_moving
+from kvnode.core.membership.paxos.recovery import is_recovery, with_recovery
 from kvnode.core.ring.changes import (
     AddNode,
     AddRegion,

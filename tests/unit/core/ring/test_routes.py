@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvnode.core.rebalance.steps import due, is_moving
+from kvnode.core.jobs.rebalance.steps import due, is_moving
 from kvnode.core.ring.changes import (
     AddNode,
     CreateKeyspace,

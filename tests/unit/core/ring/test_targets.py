@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.rebalance.steps import due
+from kvnode.core.jobs.rebalance.steps import due
 from kvnode.core.ring.changes import (
     AddNode,
     Change,

@@ -7,8 +7,8 @@ import pytest
 from kvnode.core.constants import RIGHTS_MAX, USERS_MAX
 from kvnode.core.ring.changes import changed
 from kvnode.core.ring.errors import InvalidChange, UnknownName
+from kvnode.core.ring.rights import ADMINISTRATOR, Right, Role, User, users_by_name
 from kvnode.core.ring.user_changes import AlterUser, CreateUser, RemoveUser, with_user
-from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, users_by_name
 from tests.support.core.topologies import born
 
 READ, WRITE, ADMIN = Role.READ, Role.WRITE, Role.ADMIN

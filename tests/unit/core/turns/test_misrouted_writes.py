@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey, partition_of_key
-from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWriteReply, Status
+from kvnode.core.messages.events import (
+    Outbox,
+    PeerRequests,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Status,
+)
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology

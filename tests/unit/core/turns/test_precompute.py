@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientDigest,
     ClientOps,
     ClientWrite,

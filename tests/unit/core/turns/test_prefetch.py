@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Event,
     PeerDown,
     PeerReplies,

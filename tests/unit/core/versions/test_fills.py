@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.messages import Failure, PutResult, ReplicaWrite
+from kvnode.core.messages.events import Failure, PutResult, ReplicaWrite
 from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.hlc import timestamp

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, WRITER_DOTS_MAX
-from kvnode.core.messages import WriteKind
+from kvnode.core.messages.events import WriteKind
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record, covers
 from kvnode.core.writes.operation import Change
 from kvnode.core.writes.writer_context import with_latest_dots, writer_context

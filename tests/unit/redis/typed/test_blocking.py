@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.redis.execution import table
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.protocol.replies import CommandError, WrongType

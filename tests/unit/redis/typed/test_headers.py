@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
 from kvnode.core.writes.put import Put
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.state.session import node_session

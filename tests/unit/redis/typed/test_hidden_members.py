@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from kvnode.core.scan import slices
-from kvnode.core.scan_messages import ScanDetail
+from kvnode.core.messages.scans import ScanDetail
+from kvnode.core.requests.scan import slices
 from kvnode.core.writes.put import Put
 from kvnode.runtime.clients.lists import encode_page
 from kvnode.runtime.clients.requests import ScanRequest, Write

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.core.features import FeatureLevel, PeerLevels
-from kvnode.core.messages import ErrorCode
-from kvnode.core.moment import Moment
+from kvnode.core.base.moment import Moment
+from kvnode.core.messages.events import ErrorCode
+from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.redis.protocol.replies import CommandError, WrongType

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.features import CURRENT_LEVEL
+from kvnode.core.ring.features import CURRENT_LEVEL
 from tests.unit.core.builders import topology
 from tests.unit.redis.builders import PATIENT, fails
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.settings import Limits
-from kvnode.core.users.rights import Right, Role, User
 from kvnode.redis.commands import lists
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries, list_memory

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 
 import grpc
 
+from kvnode.core.ring.rights import ADMINISTRATOR, Right, Role, User
 from kvnode.core.settings import Limits
-from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User
 from kvnode.runtime.access.certificates import Certificates
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.access.interceptor import AuthInterceptor

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.runtime.access import certificate_checks, unauthenticated
 from kvnode.runtime.access.gate import CallerConnection
 from kvnode.runtime.listener import Listener

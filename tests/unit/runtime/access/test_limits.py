@@ -11,7 +11,7 @@ from threading import Event
 import grpc
 import pytest
 
-from kvnode.core.users.rights import User
+from kvnode.core.ring.rights import User
 from kvnode.runtime import listener, relay
 from kvnode.runtime.access import unauthenticated
 from kvnode.runtime.access.gate import CallerConnection, Gate

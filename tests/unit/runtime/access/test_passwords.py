@@ -9,7 +9,7 @@ import pytest
 from argon2 import PasswordHasher
 from argon2.exceptions import VerifyMismatchError
 
-from kvnode.core.users.rights import User
+from kvnode.core.ring.rights import User
 from kvnode.runtime.access import passwords as module
 from kvnode.runtime.access.passwords import WRONG, Passwords
 from kvproto.status import Code, StreamEnded

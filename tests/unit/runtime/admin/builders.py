@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from kvnode.core.batch import WriteBatch
-from kvnode.core.handoff.hints import hint_key
+from kvnode.core.base.batch import WriteBatch
 from kvnode.core.node import Node
+from kvnode.core.replica.hints import hint_key
 from kvnode.runtime.admin.convergence import ConvergenceCalls
 from tests.support.fakes.grpc_context import FakeContext
 from tests.unit.core.builders import KEY, WALL_MS, record, version

@@ -9,12 +9,12 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.features import PeerLevels
-from kvnode.core.messages import Outbox
+from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
+from kvnode.core.membership.paxos.proposer import Proposer
+from kvnode.core.messages.events import Outbox
 from kvnode.core.node import Node
-from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
-from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, DropKeyspace
+from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.membership import RemoveNode, SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.runtime.admin.changes import ChangeCalls

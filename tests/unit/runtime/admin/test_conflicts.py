@@ -8,10 +8,10 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
+from kvnode.core.base.log_shares import Share
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.log_shares import Share
-from kvnode.core.messages import Event
+from kvnode.core.messages.events import Event
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
 from kvnode.core.versions.dvvset import Record

@@ -7,8 +7,8 @@ import asyncio
 import grpc
 import pytest
 
-from kvnode.core.handoff.hints import hint_key
 from kvnode.core.node import Node
+from kvnode.core.replica.hints import hint_key
 from kvnode.runtime.admin.convergence import ConvergenceCalls
 from kvproto import kv_pb2
 from tests.support.fakes.grpc_context import Aborted

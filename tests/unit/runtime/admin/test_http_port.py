@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 import pytest
 from argon2 import PasswordHasher
 
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.runtime.access.certificates import Certificates
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.http import HttpServer

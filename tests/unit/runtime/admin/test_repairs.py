@@ -7,10 +7,10 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.background_messages import RootsRequest
-from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, encode_key, partition_of_key
-from kvnode.core.messages import PeerUp
+from kvnode.core.messages.background import RootsRequest
+from kvnode.core.messages.events import PeerUp
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Record

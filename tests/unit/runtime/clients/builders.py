@@ -13,9 +13,9 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.messages import Instant, Result, SessionId
+from kvnode.core.messages.events import Instant, Result, SessionId
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.settings import Limits
-from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.pipeline import ClientStream

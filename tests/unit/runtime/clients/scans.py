@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.core.scan_messages import ClientList
+from kvnode.core.messages.scans import ClientList
 from kvproto import kv_pb2
 from tests.support.core.list_pages import list_of
 from tests.unit.runtime.builders import validator

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     ErrorCode,
     Failure,

@@ -8,7 +8,7 @@ from dataclasses import replace
 import grpc
 import pytest
 
-from kvnode.core.messages import ErrorCode, Failure, Outcome, PutResult
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome, PutResult
 from kvnode.core.writes.put import Put
 from kvnode.runtime.clients import conditional_calls
 from kvnode.runtime.clients.requests import ConditionalCall, UnresolvedWrite, Write

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from kvnode.core.batch import Family
-from kvnode.core.messages import (
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.events import (
     ClientOps,
     ErrorCode,
     Failure,
@@ -16,9 +16,9 @@ from kvnode.core.messages import (
     ReplicaRead,
     SessionId,
 )
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.turns.prefetch import PrefetchKeys
-from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.clients.latencies import Latencies, PendingOperations
 from kvnode.runtime.clients.pipeline import payload, shortened
 from kvnode.runtime.clients.request_codec import decode_puts, encode_forwards

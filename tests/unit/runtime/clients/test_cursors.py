@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.features import FeatureLevel, PeerLevels
-from kvnode.core.key_ranges import next_in_range
 from kvnode.core.keys import encode_key, head_of
-from kvnode.core.scan_messages import ListResult
+from kvnode.core.messages.scans import ListResult
+from kvnode.core.requests.key_ranges import next_in_range
+from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.cursors import CursorCipher
 from kvnode.runtime.clients.validation import InvalidOperation, Validator

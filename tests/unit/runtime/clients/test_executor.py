@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.messages import ErrorCode, Failure, Outcome
-from kvnode.core.scan_messages import ScanDetail
-from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.core.messages.scans import ScanDetail
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch

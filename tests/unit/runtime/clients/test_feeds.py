@@ -5,8 +5,8 @@ import asyncio
 import grpc
 import pytest
 
-from kvnode.core.feed_calls import ChangesAbandoned, ChangesResult
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
+from kvnode.core.messages.feed import ChangesAbandoned, ChangesResult
 from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.clients.feeds import FEED_CALLS_MAX, FeedService
 from kvnode.runtime.clients.requests import FeedRequest

@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.messages import ClientWrite, ErrorCode, Failure, Outcome, PutResult, Result
+from kvnode.core.messages.events import ClientWrite, ErrorCode, Failure, Outcome, PutResult, Result
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.types.counter import WRITER_HAS_ENDED

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvnode.core.messages import ErrorCode, GetResult, Outcome, PutResult, Result
+from kvnode.core.messages.events import ErrorCode, GetResult, Outcome, PutResult, Result
 from kvnode.runtime.clients import latencies
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.clients.latencies import (

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.keys import encode_key
-from kvnode.core.scan_messages import ClientList, ListedKey, ListResult, ScanDetail
+from kvnode.core.messages.scans import ClientList, ListedKey, ListResult, ScanDetail
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
 from kvnode.core.writes.put import Delete, Put

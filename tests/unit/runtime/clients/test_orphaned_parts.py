@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.jobs.failures import JobFailed, JobName
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.tasks.failures import JobFailed, JobName
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
 from kvnode.runtime.clients.orphaned_parts import KEEP_MS, OrphanCollector
 from kvnode.storage.port import Position

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from kvnode.core.messages import ErrorCode
+from kvnode.core.messages.events import ErrorCode
+from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.users.rights import Right, Role, User
 from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.part_guard import PartAccess

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Detail,
     ErrorCode,
     Failure,

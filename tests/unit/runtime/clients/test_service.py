@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ClientOps,
     Detail,
     ErrorCode,

@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.core.constants import CLIENT_TIMEOUT_MS_MAX, EXPIRES_MS_MAX, FRAME_OPERATIONS_MAX
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, ReplyReport
+from kvnode.core.messages.events import ErrorCode, Failure, Instant, Outcome, ReplyReport
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, FlushKeyspaces, changed
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ClientOps, Event, PeerUp, SessionId
+from kvnode.core.messages.events import ClientOps, Event, PeerUp, SessionId
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.constants import COLD_READERS
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.readers import DiskReaders

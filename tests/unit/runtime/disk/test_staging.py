@@ -7,11 +7,18 @@ from itertools import pairwise
 
 import pytest
 
-from kvnode.core.background_messages import BackgroundResponses, KeysResponse, RootsResponse
-from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
+from kvnode.core.messages.background import BackgroundResponses, KeysResponse, RootsResponse
+from kvnode.core.messages.events import (
+    ClientOps,
+    Event,
+    PeerRequests,
+    PeerUp,
+    ReplicaWrite,
+    SessionId,
+)
+from kvnode.core.replica.hints import Hint, encode_hint, hint_key
 from kvnode.core.replica.replica import Replica
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.clock import LoopClock

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.core.messages import Instant, PeerMessage
+from kvnode.core.messages.events import Instant, PeerMessage
 from kvnode.core.ring.topology import NodeId, Topology
 from kvnode.runtime.peers.codec import PeerCodec, parse_frame
 from kvnode.runtime.peers.identity import NodeIdentity

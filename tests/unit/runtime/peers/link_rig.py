@@ -9,8 +9,15 @@ from typing import Any
 
 import grpc
 
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import Instant, PeerMessage, PeerUp, ReplicaRead, ReplicaWrite, WriteKind
+from kvnode.core.messages.events import (
+    Instant,
+    PeerMessage,
+    PeerUp,
+    ReplicaRead,
+    ReplicaWrite,
+    WriteKind,
+)
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.topology import Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     ErrorCode,
     Failure,
     Instant,

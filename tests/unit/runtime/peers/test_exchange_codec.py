@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy.closing import PaxosReport
-from kvnode.core.background_messages import (
+from kvnode.core.jobs.antientropy.closing import PaxosReport
+from kvnode.core.keys import Partition, encode_key
+from kvnode.core.messages.background import (
     EvictKeys,
     ExchangeRequest,
     ExchangeResponse,
@@ -22,7 +23,6 @@ from kvnode.core.background_messages import (
     TakeOver,
     Victim,
 )
-from kvnode.core.keys import Partition, encode_key
 from kvnode.core.replica.paxos_marks import Marks
 from kvnode.core.versions.paxos_note import make_ballot
 from kvnode.core.versions.record import Encoded

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     PeerDown,
     PeerUp,
 )

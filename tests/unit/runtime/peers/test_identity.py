@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.background_messages import BackgroundRequests, KeysUsed
-from kvnode.core.batch import Family
-from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
-from kvnode.core.messages import TopologyChanged
+from kvnode.core.base.batch import Family
+from kvnode.core.messages.background import BackgroundRequests, KeysUsed
+from kvnode.core.messages.events import TopologyChanged
+from kvnode.core.ring.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, level_of

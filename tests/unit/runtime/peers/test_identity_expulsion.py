@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvnode.core.batch import Family
-from kvnode.core.features import FeatureLevel
+from kvnode.core.base.batch import Family
 from kvnode.core.ring.changes import changed
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import Expel
 from kvnode.core.ring.topology import NodeId
 from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity

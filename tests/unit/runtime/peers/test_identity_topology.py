@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.batch import Family
+from kvnode.core.base.batch import Family
 from kvnode.core.replica.journal_origin import ORIGIN, JournalOrigin
 from kvnode.core.ring.changes import changed
 from kvnode.core.ring.membership import AddNode, ReplaceNode

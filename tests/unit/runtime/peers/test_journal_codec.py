@@ -2,7 +2,9 @@
 
 import pytest
 
-from kvnode.core.journal_messages import (
+from kvnode.core.keys import encode_key, head_of
+from kvnode.core.messages.events import Status
+from kvnode.core.messages.journal import (
     JournalCopy,
     JournalEntry,
     JournalFilter,
@@ -11,8 +13,6 @@ from kvnode.core.journal_messages import (
     JournalSource,
     JournalWake,
 )
-from kvnode.core.keys import encode_key, head_of
-from kvnode.core.messages import Status
 from kvnode.core.replica.journal_format import encode_block
 from kvnode.runtime.peers import exchange_codec as codec
 from kvproto import peer_pb2

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     PeerClock,
     PeerDown,
     PeerReplies,

@@ -7,8 +7,8 @@ import asyncio
 import grpc
 import pytest
 
-from kvnode.core.features import FeatureLevel
-from kvnode.core.messages import PeerDown
+from kvnode.core.messages.events import PeerDown
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.publications import BATCH_BYTES, Publication, decode_publications
 from kvproto import peer_pb2

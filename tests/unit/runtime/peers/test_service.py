@@ -10,9 +10,9 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.batch import WriteBatch
+from kvnode.core.base.batch import WriteBatch
 from kvnode.core.constants import INBOX_EVENTS_MAX
-from kvnode.core.messages import (
+from kvnode.core.messages.events import (
     Instant,
     PeerMessage,
     ReplicaRead,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.background_messages import (
+from kvnode.core.constants import SIBLINGS_MAX
+from kvnode.core.keys import encode_key
+from kvnode.core.messages.background import (
     Fence,
     KeepLosers,
     LoggedResponse,
@@ -16,8 +18,6 @@ from kvnode.core.background_messages import (
     StateRequest,
     StateResponse,
 )
-from kvnode.core.constants import SIBLINGS_MAX
-from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import Dot
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.link import payload

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.background_messages import ExchangeRequest, ExchangeResponse, KeysRequest
 from kvnode.core.constants import SLICE_KEYS
 from kvnode.core.keys import Partition, encode_key
-from kvnode.core.messages import Status
-from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
+from kvnode.core.messages.background import ExchangeRequest, ExchangeResponse, KeysRequest
+from kvnode.core.messages.events import Status
+from kvnode.core.messages.scans import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import FOREVER
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,

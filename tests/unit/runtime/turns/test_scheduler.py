@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvnode.core.messages import Instant
+from kvnode.core.messages.events import Instant
 from kvnode.runtime.clock import LoopClock, now_us
 from kvnode.runtime.turns.scheduler import Scheduler
 from tests.unit.runtime.builders import turns

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.rebalance.steps import due
+from kvnode.core.jobs.rebalance.steps import due
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, InvalidChange, changed
 from kvnode.core.ring.topology import Consistency, Resolve
 from kvnode.runtime.topology_codec import decode_topology, encode_topology

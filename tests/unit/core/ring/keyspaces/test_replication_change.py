@@ -6,8 +6,8 @@ from collections.abc import Collection
 
 import pytest
 
-from kvnode.core.rebalance.blockers import waiting
-from kvnode.core.rebalance.steps import due, is_moving
+from kvnode.core.jobs.rebalance.blockers import waiting
+from kvnode.core.jobs.rebalance.steps import due, is_moving
 from kvnode.core.ring.changes import (
     AddNode,
     AlterKeyspace,

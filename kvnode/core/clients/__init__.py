@@ -1,1 +1,0 @@
-"""The results that a node returns to clients."""

@@ -1,1 +1,0 @@
-"""Hinted handoff: stores writes for unreachable owners and delivers them later."""

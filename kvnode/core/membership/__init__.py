@@ -1,0 +1,1 @@
+"""How the nodes agree on the topology, and how each judges the health of its peers."""

@@ -1,0 +1,1 @@
+"""The events that enter the core, and the messages that leave it."""

@@ -1,0 +1,1 @@
+"""The coordinator role: clients' gets, puts, conditional writes, scans and feed calls."""

@@ -1,0 +1,284 @@
+"""Takes and releases the latches of this node's commands.
+
+The latches of one command form a *hold*, which has a *part* for each chosen replica. The parts are
+ordered by node number. All are first tried at once, and after a refusal they are taken in order.
+
+Invariants:
+- A part waits only while no later part is requested or granted, which rules out deadlock.
+- A hold is granted only under the current topology, and with no part at a node that is down.
+- A hold that reaches no majority is granted all the same, so both sides of a partition can write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Protocol, TypeAlias
+
+from kvnode.core.requests.latches.quorums import LatchQuorum, choose_quorum
+from kvnode.core.requests.latches.table import LatchRequest, LatchTable, Modes
+from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.ring.features import FeatureLevel, PeerLevels
+from kvnode.core.ring.topology import Topology
+from kvproto.token import TOKEN_BITS
+
+PART_LATCHES_MAX = 4_096
+"""The most latches in one request. More are divided into parts in the order of their names."""
+
+Wanted: TypeAlias = dict[str, Modes]
+"""Latches by keyspace. The top bits of a latch's name are those of its key's token."""
+
+
+def pin_of(name: int) -> int:
+    """Return the latch that commands share to keep a key from eviction, if they take no turns."""
+    return name ^ 1
+
+
+class Grantor(Protocol):
+    """A replica's table, or the link to it."""
+
+    def request(self, request: LatchRequest) -> bool | None:
+        """Return whether the request is granted, or None if the response comes later."""
+
+    def release(self, request: LatchRequest) -> None:
+        """Release or cancel a request."""
+
+
+_Part: TypeAlias = tuple[int, Modes, bool]
+"""A node, the latches to take there, and whether the previous part is at the same node."""
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """The latches that one command holds or waits for."""
+
+    wanted: Wanted
+    overtakes: bool
+    parts: list[_Part]
+    sent: list[tuple[Grantor, LatchRequest]]
+    """The requests for the first parts. The remaining parts are not requested at the moment."""
+    on_granted: Callable[[], None] | None = None
+    """The caller sets this if it has to wait. It must only schedule work."""
+    is_granted: bool = False
+    lacks_majority: bool = False
+    is_outdated: bool = False
+    """Whether the topology or a peer's state has changed since the parts were chosen."""
+    is_everywhere: bool = False
+    """Whether it needs every node at which a command can latch its keys, and not a majority."""
+
+
+class Latches:
+    """A node's latch table, and the holds of its commands.
+
+    Args:
+        number: This node.
+        topology: Returns the current topology.
+        levels: The peers' feature levels. Latches stay on this node until all peers know them.
+    """
+
+    def __init__(self, number: int, topology: Callable[[], Topology], levels: PeerLevels) -> None:
+        self.table = LatchTable()
+        self.holds: dict[Hold, None] = {}
+        self.without_majority = 0
+        """The number of holds that were granted by fewer than a majority of some key's replicas."""
+        self._number, self._current_topology, self._levels = number, topology, levels
+        self._grantors: dict[int, Grantor] = {number: self.table}
+        self._is_suspect = {number: False}
+        self._slow_peers: frozenset[int] = frozenset()
+        self._unanswered: dict[int, tuple[Hold, LatchRequest]] = {}
+        self._quorums: dict[tuple[str, int], LatchQuorum] = {}
+        self._last_id = 0
+        self.refresh()
+
+    def acquire(
+        self, wanted: Wanted, *, overtakes: bool = False, is_everywhere: bool = False
+    ) -> Hold:
+        """Begin to take latches. Pass `overtakes` if the command holds others already."""
+        if self._topology is not self._current_topology():
+            self.refresh()
+        hold = Hold(wanted, overtakes, [], [], is_everywhere=is_everywhere)
+        self.holds[hold] = None
+        hold.parts = parts = self._plan(hold, ())
+        for part in parts:
+            if part[2] or not self._request(hold, part, waits=part is parts[-1]):
+                break
+        self._advance(hold)
+        return hold
+
+    def release(self, hold: Hold) -> None:
+        """Release a hold's latches, or stop waiting for them."""
+        del self.holds[hold]
+        self._withdraw(hold.sent)
+
+    def involves(self, node: int) -> bool:
+        """Return whether any command holds or waits for a latch at a node."""
+        return any(part[0] == node for hold in self.holds for part in hold.parts)
+
+    # ---- events ----------------------------------------------------------------------------
+
+    def on_granted(self, request_id: int) -> None:
+        """Handle a replica's grant. That of a request which was withdrawn is ignored."""
+        if (found := self._unanswered.pop(request_id, None)) is not None:
+            hold, request = found
+            request.is_granted = True
+            self._advance(hold)
+
+    def on_refused(self, request_id: int) -> None:
+        """Handle a replica's refusal of a request that does not wait."""
+        if (found := self._unanswered.pop(request_id, None)) is not None:
+            hold, request = found
+            place = [each for _, each in hold.sent].index(request)
+            hold.sent, later = hold.sent[:place], hold.sent[place + 1 :]
+            self._withdraw(later)
+            self._advance(hold)
+
+    def on_peer_reachable(self, node: int, link: Grantor, *, is_suspect: bool) -> None:
+        """Handle a peer that has come up, has become suspect, or is no longer suspect."""
+        self._grantors[node], self._is_suspect[node] = link, is_suspect
+        self.refresh()
+
+    def on_slow_peers(self, peers: frozenset[int]) -> None:
+        """Take latches at these peers only if a majority needs them."""
+        if peers != self._slow_peers:
+            self._slow_peers = peers
+            self.refresh()
+
+    def on_peer_down(self, node: int) -> None:
+        """Replace the latches at a peer, which may have dropped them."""
+        self._grantors.pop(node, None)
+        self._is_suspect.pop(node, None)
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Choose the replicas of all holds again, because the topology or a peer has changed."""
+        self._topology = topology = self._current_topology()
+        self._shift = TOKEN_BITS - topology.partition_bits
+        self._is_supported = not self._levels.lacking(FeatureLevel.LATCHES, topology.members)
+        self._quorums.clear()
+        for hold in self.holds:  # This comes first, because changing one hold can advance another.
+            hold.is_outdated = True
+        for hold in sorted(self.holds, key=lambda hold: not hold.is_granted):
+            self._advance(hold)
+
+    # ---- taking the parts ------------------------------------------------------------------
+
+    def _advance(self, hold: Hold) -> None:
+        """Wait for the first part that is missing, or grant the hold."""
+        if hold.is_outdated:
+            hold.is_outdated = False
+            parts = self._plan(hold, {node for node, _, _ in hold.parts})
+            (self._supplement if hold.is_granted else self._switch)(hold, parts)
+        if hold.is_granted:
+            return
+        sent = hold.sent
+        for _, request in sent:
+            if not request.is_granted:
+                return
+        while len(sent) < len(hold.parts):
+            self._request(hold, hold.parts[len(sent)], waits=True)
+            if not sent[-1][1].is_granted:
+                return
+        hold.is_granted = True
+        self.without_majority += hold.lacks_majority
+        if hold.on_granted is not None:
+            hold.on_granted()
+
+    def _switch(self, hold: Hold, parts: list[_Part]) -> None:
+        """Give a waiting hold new parts, and keep those before the first difference."""
+        kept = 0
+        for old, new in zip(hold.parts, parts, strict=False):
+            if old != new:
+                break
+            kept += 1
+        hold.parts, hold.sent, dropped = parts, hold.sent[:kept], hold.sent[kept:]
+        self._withdraw(dropped)
+
+    def _supplement(self, hold: Hold, parts: list[_Part]) -> None:
+        """Request the latches that a running command now lacks. It does not wait for them."""
+        for place in reversed(range(len(hold.parts))):
+            if hold.parts[place][0] not in self._grantors:
+                del hold.parts[place]
+                self._withdraw([hold.sent.pop(place)])
+        had = {(node, name) for node, modes, _ in hold.parts for name in modes}
+        for node, modes, continues in parts:
+            if lacking := {name: mode for name, mode in modes.items() if (node, name) not in had}:
+                hold.parts.append((node, lacking, continues))
+                self._request(hold, hold.parts[-1], waits=True)
+
+    def _request(self, hold: Hold, part: _Part, *, waits: bool) -> bool:
+        """Request a hold's next part. Return False if it is refused at once."""
+        node, modes, continues = part
+        self._last_id += 1
+        overtakes = hold.overtakes or hold.is_granted or continues
+        request = LatchRequest(self._last_id, modes, waits, overtakes, self.on_granted)
+        grantor = self._grantors[node]
+        if not (is_granted := grantor.request(request)):
+            if is_granted is False and not waits:
+                return False
+            self._unanswered[request.id] = hold, request
+        hold.sent.append((grantor, request))
+        return True
+
+    def _withdraw(self, sent: list[tuple[Grantor, LatchRequest]]) -> None:
+        """Release or cancel requests, and empty their list."""
+        for _, request in sent:
+            self._unanswered.pop(request.id, None)
+        while sent:  # A release can call back, so these come last.
+            grantor, request = sent.pop()
+            grantor.release(request)
+
+    # ---- choosing the parts ----------------------------------------------------------------
+
+    def _plan(self, hold: Hold, in_use: Collection[int]) -> list[_Part]:
+        by_node: dict[int, Modes] = {}
+        quorums = {} if in_use else self._quorums
+        hold.lacks_majority = False
+        for keyspace, modes in hold.wanted.items():
+            for name, mode in modes.items():
+                place = keyspace, name >> self._shift
+                if hold.is_everywhere:
+                    quorum: LatchQuorum | None = self._everywhere(*place)
+                else:
+                    quorum = quorums.get(place)
+                if quorum is None:
+                    quorum = quorums[place] = self._quorum(*place, in_use)
+                hold.lacks_majority |= quorum.lacks_majority
+                for node in quorum.nodes:
+                    if node in by_node:
+                        by_node[node][name] = mode
+                    else:
+                        by_node[node] = {name: mode}
+        return _in_order(by_node)
+
+    def _quorum(self, name: str, partition: int, in_use: Collection[int]) -> LatchQuorum:
+        # A transaction can create a keyspace by SELECT, which copies the settings of the default.
+        topology = self._topology
+        keyspace = topology.keyspace(name) or topology.keyspace(DEFAULT_KEYSPACE)
+        if keyspace is None or not (keyspace.isolate_commands and self._is_supported):
+            return LatchQuorum((self._number,))
+        is_avoided = {node: x or node in self._slow_peers for node, x in self._is_suspect.items()}
+        return choose_quorum(topology, keyspace, partition, self._number, is_avoided, in_use)
+
+    def _everywhere(self, name: str, partition: int) -> LatchQuorum:
+        """Return the healthy replicas of all regions, or without isolation all healthy nodes."""
+        topology, keyspace = self._topology, self._topology.keyspace(name)
+        nodes = [node for node, is_suspect in self._is_suspect.items() if not is_suspect]
+        if keyspace is None or not self._is_supported:
+            return LatchQuorum((self._number,))
+        if keyspace.isolate_commands:
+            holders = topology.holders(partition, keyspace.copies)
+            nodes = [node for node in nodes if node in holders or node == self._number]
+        return LatchQuorum(tuple(nodes))
+
+
+def _in_order(by_node: dict[int, Modes]) -> list[_Part]:
+    """Return the parts in the one order that all nodes use."""
+    parts = []
+    for node in sorted(by_node):
+        if len(modes := by_node[node]) <= PART_LATCHES_MAX:
+            parts.append((node, modes, False))
+            continue
+        items = sorted(modes.items())
+        for at in range(0, len(items), PART_LATCHES_MAX):
+            parts.append((node, dict(items[at : at + PART_LATCHES_MAX]), at > 0))  # noqa: PERF401
+    return parts

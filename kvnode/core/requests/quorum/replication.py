@@ -1,0 +1,284 @@
+"""The write pipeline, from the moment a batch of writes has been applied on its coordinator.
+
+This module sends the batch to the other replicas, passes their responses to the batch's state
+machine (kvnode.core.requests.quorum.write_op), and answers the clients. With sloppy quorums, each
+replica that is down or suspected gets a fallback node: the next healthy node on the ring that is
+not yet part of the write, and is in that replica's region. A replica that counts in no quorum gets
+none, because anti-entropy repairs it. An expelled replica gets one only if w cannot be met
+otherwise.
+
+`start`, `on_reply` and `on_wake` take whole batches. All other methods take a batch of one.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from kvnode.core.messages.events import (
+    ClientWrite,
+    Instant,
+    NodeNumber,
+    PutResult,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Status,
+    WriteKind,
+)
+from kvnode.core.replica.replica import AppliedWrite, Replica
+from kvnode.core.requests.quorum.operations import Operations
+from kvnode.core.requests.quorum.replies import UNREACHED
+from kvnode.core.requests.quorum.write_op import WriteOp
+from kvnode.core.ring.quorums import are_met, by_need, is_counted
+from kvnode.core.settings import Limits
+from kvnode.core.versions.context import sign_context, sign_vector
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.record import DamagedRecord, Encoded, decode, vector_of
+from kvnode.core.writes.writer_context import writer_context
+
+_NODE_REFUSALS = (
+    Status.ABSTAINED, Status.REFUSED_FULL, Status.REFUSED_LOAD, Status.REFUSED_EPOCH,
+)  # fmt: skip
+"""The refusals that are caused by a replica's own state and not by the write. A fallback node may
+therefore accept the same write.
+"""
+_DONE = Status.DONE  # Looked up once, because access to enum members is slow.
+_key_of = attrgetter("key")
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
+
+
+class Replication:
+    """Sends the writes that this node coordinates to their replicas, and answers the clients once
+    the write quorum is met or has failed.
+    """
+
+    __slots__ = ("_cluster_key", "_limits", "_ops", "_replica")
+
+    def __init__(
+        self,
+        ops: Operations,
+        replica: Replica,
+        limits: Limits,
+        cluster_key: bytes,
+    ) -> None:
+        self._ops = ops
+        self._replica = replica
+        self._limits = limits
+        self._cluster_key = cluster_key
+
+    def start(self, op: WriteOp) -> None:
+        """Send a batch of writes to the other replicas. This node's own acknowledgement counts once
+        its local copy is durable.
+        """
+        ops, replica = self._ops, self._replica
+        ops.add_writes(op)
+        is_hint = replica.number not in op.holders
+        is_dirty = is_hint or any(map(replica.is_dirty, map(_key_of, op.writes)))
+        own = _new(ReplicaWriteReply, (op.id, _DONE, b"", len(op.writes) - 1))
+        ops.out.send(replica.number, own, durable=is_dirty)
+        messages, unhealthy = op.messages(), []
+        near, remote_messages = op.holders, messages
+        if replica.topology.is_multi_region:
+            near, remote_messages = ops.neighbors(replica.number, near), self._prolonged(messages)
+        for node in op.holders:
+            if node == replica.number:
+                continue
+            if (node not in ops.reachable or node in ops.suspects) and is_counted(op.quorums, node):
+                unhealthy.append(node)
+            elif node in ops.reachable:
+                queue = ops.out.peers.setdefault(node, [])
+                queue += messages if node in near else remote_messages
+        if unhealthy:
+            for single in ops.singles(op):
+                for node in by_need(op.quorums, unhealthy):
+                    self._request(single, node)
+
+    # ---- events --------------------------------------------------------------------------
+
+    def on_reply(self, op: WriteOp, node: NodeNumber, reply: ReplicaWriteReply) -> None:
+        """Handle a node's reply to a batch of writes.
+
+        A refusal, or a reply that returns a record, always concerns a batch of one.
+        """
+        ops = self._ops
+        if node == self._replica.number and not op.is_awaiting(node):
+            # This node has already acknowledged the write itself, so this reply concerns the merge
+            # that `_merge_returned` requested. After a refusal, only the other nodes can meet w.
+            if reply.status is _DONE:
+                if op.on_merged():
+                    self._succeed(op)
+            elif op.discard_ack(node):
+                self.on_reply(op, node, reply)
+        elif reply.status is _DONE:
+            state = self._merge_returned(op, reply.record) if reply.record else None
+            if op.on_ack(node, state, ops.now):
+                self._succeed(op)
+        elif reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
+            # This node has since received the newer topology that the replica required.
+            self.follow(op)
+        else:
+            answer = f"refused: {reply.status.name.lower()}"
+            self.on_node_failed(op, node, answer, may_replace=reply.status in _NODE_REFUSALS)
+
+    def on_wake(self, op: WriteOp) -> None:
+        """Handle a timer of a batch. Fail the writes whose deadline has passed, or whose wait for
+        suspected nodes is over.
+        """
+        ops = self._ops
+        if len(op.writes) > 1 and ops.now >= op.deadline_us:
+            for single in ops.singles(op):
+                self.on_wake(single)
+        elif ops.now >= op.deadline_us:
+            self._fail(op, "the deadline passed")
+        elif 0 < op.late_until_us <= ops.now and op.depends_on_suspects():
+            self._fail(op, "the others are not responding")  # Another coordinator may reach them.
+        else:
+            ops.wake_by(op.deadline_us, op.id + len(op.writes) - 1)
+
+    def on_reconnected(self, op: WriteOp, node: NodeNumber) -> None:
+        """Resend a write to a node that acknowledged it and has since reconnected, because the node
+        may have come back with another disk.
+        """
+        if op.discard_ack(node):
+            self._send(op, node)
+
+    def on_suspect(self, op: WriteOp, node: NodeNumber) -> None:
+        """Send the write to a fallback node too, in place of a node that is now suspected."""
+        op.on_suspect(node)
+        if not self._add_fallback(op, op.slot_of(node)) and op.depends_on_suspects():
+            self._ops.wait_for_suspects(op.id, op)
+
+    def on_node_failed(
+        self, op: WriteOp, node: NodeNumber, answer: str = UNREACHED, *, may_replace: bool = True
+    ) -> None:
+        """Use a fallback node in place of a node that will not store the write, or fail the write
+        if w acknowledgements are now impossible.
+        """
+        is_impossible = op.on_failure(node, answer, self._ops.now)
+        if may_replace and self._add_fallback(op, op.slot_of(node)):
+            return
+        if is_impossible:
+            self._fail(op, "too few replicas can still acknowledge")
+        elif op.depends_on_suspects():
+            self._ops.wait_for_suspects(op.id, op)
+
+    def follow(self, op: WriteOp) -> None:
+        """Continue a write with the replicas of the current topology.
+
+        The write gets a new id, so that late acknowledgements of the old id are ignored. Their
+        senders may have dropped their copy of the partition since.
+        """
+        ops = self._ops
+        op.writes = [ops.with_current_keyspace(op.request)]
+        route = ops.routes.of_write(op.request)
+        is_met = op.follow(route.holders, route.quorums, ops.lasting_holders(op))
+        del ops.table[op.id]
+        op.epoch = ops.epoch
+        ops.add_writes(op)
+        for node in op.missing():
+            self._request(op, node)
+        if is_met:
+            self._succeed(op)
+
+    # ---- requests ------------------------------------------------------------------------
+
+    def _request(self, op: WriteOp, node: NodeNumber) -> None:
+        """Send the write to `node`, and use a fallback node if `node` is down or suspected."""
+        if node not in self._ops.reachable and node != self._replica.number:
+            self.on_node_failed(op, node)
+            return
+        self._send(op, node)
+        if node in self._ops.suspects:
+            self.on_suspect(op, node)
+
+    def _send(self, op: WriteOp, node: NodeNumber) -> None:
+        messages = op.messages(node)
+        if self._replica.topology.is_remote(self._replica.number, node):
+            messages = self._prolonged(messages)
+        self._ops.out.peers.setdefault(node, []).extend(messages)
+
+    def _prolonged(self, messages: list[ReplicaWrite]) -> list[ReplicaWrite]:
+        """Return the copies for another region, which a client's short timeout must not expire."""
+        least = Instant(self._ops.now + 1_000 * self._limits.timeout_ms)
+        return [
+            each if each.deadline_us >= least else each._replace(deadline_us=least)
+            for each in messages
+        ]
+
+    def _add_fallback(self, op: WriteOp, slot: NodeNumber) -> bool:
+        """Send the write to a fallback node for the replica `slot`, unless that replica or an
+        earlier fallback node is likely to store it. Return whether the write was sent.
+        """
+        if not (
+            op.request.keyspace.sloppy and is_counted(op.quorums, slot) and op.needs_fallback(slot)
+        ):
+            return False
+        topology = self._replica.topology
+        if slot in topology.expelled and are_met(op.quorums, topology.active(op.holders)):
+            return False
+        for node in self._ops.fallbacks(op.request.key, self._ops.neighbors(slot, op.holders)):
+            if not op.takes_part(node) and node != self._replica.number:
+                op.add_fallback(slot, node)
+                self._send(op, node)
+                return True
+        return False
+
+    def _merge_returned(self, op: WriteOp, data: Encoded) -> Record | None:
+        """Decode the record that a replica returned with its acknowledgement, and queue a repair
+        that merges the record into this node's copy. Return None if the record is damaged.
+        """
+        key, number = op.request.key, self._replica.number
+        try:
+            state = decode(key, data)
+        except DamagedRecord:
+            return None
+        if op.takes_part(number):  # Otherwise this node no longer replicates the key.
+            deadline = Instant(self._ops.now + 1_000 * self._limits.timeout_ms)
+            slot = op.slot_of(number)
+            hint_for = 0 if slot == number else slot
+            repair = ReplicaWrite(
+                op.id,
+                key,
+                data,
+                deadline,
+                WriteKind.REPAIR,
+                0,
+                hint_for,
+                op.request.moment.is_admitted,
+            )
+            self._ops.out.send(number, repair)
+            op.expect_merge(number)
+        return state
+
+    # ---- results -------------------------------------------------------------------------
+
+    def _succeed(self, op: WriteOp) -> None:
+        if not self._ops.remove_writes(op):
+            return
+        acked, results = tuple(op.acked), []
+        for write, applied in zip(op.writes, op.applied, strict=True):
+            if applied.change is None and not op.returned:
+                # The record has only this write's version, so the record's causal context is the
+                # one to return to the client.
+                context = sign_vector(self._cluster_key, write.key, vector_of(applied.encoded))
+                results.append(_new(PutResult, (write.id, context, acked, 0, 0, applied.number)))
+            else:
+                results.append(self._result(op, write, applied))
+        self._ops.answer_writes(op.origin, results)
+
+    def _result(self, op: WriteOp, write: ClientWrite, applied: AppliedWrite) -> PutResult:
+        change, wall_ms = applied.decoded(write.key), self._ops.wall_ms
+        states = (change.record, *op.returned)
+        newer, latest, number = write.operation.outcome(write, change, states, wall_ms)
+        if newer and self._replica.clock.is_too_far(Timestamp(newer), wall_ms):
+            # The newer version's timestamp is so far in the future that no write may exceed it, so
+            # do not report it to the client. The coordinator has merged that version by now, and
+            # will replace it on a retry because its timestamp is in the future.
+            newer = write.timestamp
+        seen = writer_context(write.seen, change, states)
+        context = sign_context(self._cluster_key, write.key, seen)
+        return PutResult(write.id, context, tuple(op.acked), newer, latest, number)
+
+    def _fail(self, op: WriteOp, why: str) -> None:
+        if self._ops.remove_writes(op):
+            self._ops.answer(op.origin, op.uncertain(why, self._ops.now))

@@ -1,0 +1,525 @@
+"""Coordinates the pages of clients' scans.
+
+A page is built from parts, each a key range within one partition. One replica returns a part's keys
+in full, and r - 1 others either confirm them with a digest or return their own keys. A key on which
+the replicas differ is read individually with a quorum read. The page continues with further parts
+until it is full or its time is up.
+
+A replica that fails, is suspected or is still catching up is replaced by another. If a part cannot
+get r responses, the page ends before that part and returns the keys found so far. The next page
+then retries the part.
+
+Invariants:
+- Each page is answered exactly once, before its deadline.
+- A page includes every write in its range that was acknowledged before the page was requested.
+- While the node serves other clients, only one long scan works at a time, in short steps. One that
+  waits for another region does not hold up the others.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import compress
+from operator import attrgetter
+from typing import Any
+
+from kvnode.core.base.pacing import page_rests_until
+from kvnode.core.base.request_ids import CLIENT_SCAN_TAG
+from kvnode.core.base.timer_wheel import earliest
+from kvnode.core.constants import OVERLOADED_RETRY_MS, PAGE_READS, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
+from kvnode.core.keys import (
+    CACHE_LOCK_AT,
+    CACHE_LOCK_MARK,
+    StorageKey,
+    is_cache_lock,
+    is_entry,
+    is_member,
+)
+from kvnode.core.messages.events import (
+    ClientGet,
+    ErrorCode,
+    Failure,
+    GetResult,
+    Instant,
+    NodeNumber,
+    Outbox,
+    Outcome,
+    ReplyReport,
+    Result,
+    SessionId,
+    Status,
+)
+from kvnode.core.messages.scans import (
+    ClientList,
+    ClientLists,
+    ListedKey,
+    ListResult,
+    ScanDetail,
+    SliceResponse,
+)
+from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.quorum.coordinator import Coordinator
+from kvnode.core.requests.quorum.internal_requests import INTERNAL
+from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
+from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records
+from kvnode.core.requests.scan.page import PagePart, ScanPage
+from kvnode.core.requests.scan.slices import SliceReader
+from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
+from kvnode.core.ring.topology import Consistency
+from kvnode.core.versions.context import sign_context, sign_vector
+from kvnode.core.versions.dvvset import NOTHING_SEEN
+from kvnode.core.versions.record import DamagedRecord, decode, visible_value
+
+_PERMANENT_ERRORS = (ErrorCode.UNKNOWN_KEYSPACE,)
+"""Errors that are reported even if the page has partial results, because the next page would only
+fail in the same way.
+"""
+_ENDS_AT = attrgetter("ends_at")
+_new = tuple.__new__  # builds a named tuple twice as fast as its constructor
+_DROPPED = "the keyspace was dropped or flushed during the scan"
+_OLD = "runs an older version that does not support scans"
+
+
+def _hide_cache_locks(request: ClientList, found: dict[StorageKey, Any]) -> None:
+    """Remove the locks of `get_or_set` from what a scan of a whole keyspace has found."""
+    if not (request.span.is_plain or request.span.end):
+        marked = [key for key in found if key[CACHE_LOCK_AT] == CACHE_LOCK_MARK]
+        for key in filter(is_cache_lock, marked):
+            del found[key]
+
+
+class ScanCoordinator:
+    """Builds the pages of clients' scans by querying r replicas of each partition and merging their
+    responses.
+    """
+
+    __slots__ = (
+        "_cluster_key", "_coordinator", "_is_busy", "_now", "_out", "_pages",
+        "_parts", "_reads", "_replica", "_slices",
+        "_throttled_until", "_unread", "_waiting", "_wall_ms",
+    )  # fmt: skip
+
+    def __init__(
+        self, replica: Replica, coordinator: Coordinator, slices: SliceReader, *, cluster_key: bytes
+    ) -> None:
+        self._slices = slices
+        self._replica = replica
+        self._coordinator = coordinator
+        self._cluster_key = cluster_key
+        self._pages: dict[ScanPage, None] = {}
+        self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
+        """The per-partition parts of scan pages that are waiting for owners, by request id."""
+        self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
+        """The keys for which a scan has a quorum read in flight, by the read's id."""
+        self._unread: deque[tuple[PagePart, StorageKey]] = deque()
+        """The keys that are waiting for a quorum read, because the replicas' scan responses
+        disagree on them or show siblings.
+        """
+        self._waiting: deque[ScanPage] = deque()
+        """The scan pages whose next step is delayed in favor of other clients' requests."""
+        self._throttled_until = Instant(0)
+        self._is_busy = False
+        self._out = Outbox()
+        self._now = Instant(0)
+        self._wall_ms = 0
+
+    def next_wake(self) -> Instant | None:
+        """Return when `end` must be called next, or None if no page is in progress."""
+        if not self._pages:
+            return None  # The usual case: no scan is in progress.
+        # While one long scan is running a step, the waiting scans need no timer: they resume when
+        # that step finishes.
+        resume_at = self._throttled_until if self._waiting and not self._is_one_working() else None
+        return earliest(resume_at, min(map(_ENDS_AT, self._pages)))
+
+    # ---- events --------------------------------------------------------------------------
+
+    def begin(self, out: Outbox, now: Instant, wall_ms: int, *, is_busy: bool) -> None:
+        """Set the outbox and the time for the iteration of the node's loop that is starting."""
+        self._out, self._now, self._wall_ms, self._is_busy = out, now, wall_ms, is_busy
+
+    def on_lists(self, event: ClientLists) -> None:
+        """Start the pages that a client has requested."""
+        for request in event.lists:
+            page = ScanPage(
+                event.session,
+                self._with_current_quorum(request),
+                self._now,
+                self._round_trip_us(request),
+            )
+            if (refusal := self._refusal(request)) is not None:
+                self._send(event.session, refusal)
+                continue
+            self._pages[page] = None
+            self._advance(page)
+
+    def on_response(self, node: NodeNumber, response: SliceResponse | Any) -> None:
+        """Handle an owner's response with the keys of a scanned range.
+
+        A node of an older release that does not support scans replies with another type of message.
+        """
+        page, part = self._parts.get(response.id, (None, None))
+        if page is None or part is None or not part.is_awaiting(node):
+            return
+        if why := self._why_ignored(node, response, page.request):
+            part.failed[node] = why
+        elif not part.accept(node, response):
+            self._request_slice(page, part, node)
+        self._advance_part(page, part)
+
+    def on_peer_unavailable(self) -> None:
+        """Ask other owners in place of those that are suspected or down."""
+        for page, part in list(self._parts.values()):
+            for node in part.requests:
+                if part.is_awaiting(node) and not self._is_linked(node):
+                    part.failed[node] = "unreached"
+            self._advance_part(page, part)
+
+    def follow(self) -> None:
+        """Restart the outstanding requests of all scans, because the topology has changed."""
+        for page in list(self._pages):
+            self._drop_parts(page)
+            keyspace = self._replica.topology.stored(page.request.keyspace.stored)
+            if keyspace is None:
+                page.failure = self._failed(page.request, ErrorCode.UNKNOWN_KEYSPACE, _DROPPED)
+                self._answer(page)
+            else:
+                page.request = self._with_current_quorum(page.request)
+                self._advance(page)
+
+    def _round_trip_us(self, request: ClientList) -> int:
+        """Return the longest round trip to the other regions that a scan may wait for, or 0."""
+        if not (known := self._replica.round_trips_us):
+            return 0
+        scope = request.scope or Scope("", Consistency.GLOBAL)
+        nodes = read_quorums(self._replica.topology, 0, request.keyspace, scope)[0].nodes
+        return max([known.get(node, 0) for node in nodes], default=0)
+
+    def _with_current_quorum(self, request: ClientList) -> ClientList:
+        """Return the request adjusted to its keyspace's current n and r."""
+        before = request.keyspace
+        now = self._replica.topology.stored(before.stored)
+        if now is None or now is before:
+            return request  # The usual case: the keyspace's settings have not changed.
+        return request._replace(keyspace=now, r=now.r_for(request.r, before))
+
+    def end(self, *, is_busy: bool) -> None:
+        """Finish an iteration of the node's loop: time pages out, and resume throttled ones."""
+        self._is_busy = is_busy
+        for page in [page for page in self._pages if page.ends_at <= self._now]:
+            page.failure = self._failed(page.request, ErrorCode.TIMEOUT, "the deadline passed")
+            self._answer(page)
+        while self._waiting and not self._is_throttled(self._waiting[0]):
+            self._advance(self._waiting.popleft())
+
+    # ---- steps of a page -----------------------------------------------------------------
+
+    def _advance(self, page: ScanPage) -> None:
+        if page.is_over(self._now):
+            self._answer(page)
+        elif self._is_throttled(page):
+            self._waiting.append(page)
+        elif self._is_busy and page.is_enough:
+            # Return the page only now, after the throttling pause. Otherwise the client could avoid
+            # the pause by requesting its next page from another node.
+            self._answer(page)
+        else:
+            self._start_step(page)
+
+    def _is_throttled(self, page: ScanPage) -> bool:
+        if page.is_small or not self._is_busy:
+            return False
+        return self._now < self._throttled_until or self._is_one_working()
+
+    def _is_one_working(self) -> bool:
+        return any(page.parts and not (page.is_small or page.is_remote) for page in self._pages)
+
+    def _start_step(self, page: ScanPage) -> None:
+        topology, request = self._replica.topology, page.request
+        page.step_began = self._now
+        page.step_keys = SLICE_BUSY if self._is_busy else SLICE_KEYS
+        scope = request.scope or Scope("", Consistency.GLOBAL, request.r)
+        page.parts = [
+            PagePart(partition, span, read_quorums(topology, partition, request.keyspace, scope))
+            for partition, span in page.next_parts(topology.partition_bits)
+        ]
+        for part in page.parts:
+            part.id = self._replica.request_ids.next(CLIENT_SCAN_TAG)
+            self._parts[part.id] = (page, part)
+        for part in page.parts:
+            self._advance_part(page, part)
+
+    def _advance_part(self, page: ScanPage, part: PagePart) -> None:
+        """Merge the responses for one partition of a scan once r owners have responded.
+
+        Until then, query more owners, or fail this part of the scan if r can no longer be reached.
+        """
+        if part.id not in self._parts:
+            return
+        if are_met(part.quorums, part.responses):
+            self._merge(page, part)
+        else:
+            # The regions' quorums go first, because their responses also count in the overall one.
+            for quorum in reversed(part.quorums):
+                if not self._request_more(page, part, quorum):
+                    part.failure = self._quorum_failure(page.request, part, quorum)
+                    break
+        if part.rows is not None or part.failure is not None:
+            del self._parts[part.id]
+            self._finish_step_if_done(page)
+
+    def _finish_step_if_done(self, page: ScanPage) -> None:
+        if not page.parts or not all(part.is_done for part in page.parts):
+            return
+        page.take_step()
+        if self._is_busy and not page.is_small:
+            self._throttled_until = page_rests_until(page.step_began, self._now)
+        self._advance(page)
+
+    def _answer(self, page: ScanPage) -> None:
+        self._drop_parts(page)
+        del self._pages[page]
+        failure = page.failure
+        if failure is not None and page.has_moved and failure.code not in _PERMANENT_ERRORS:
+            failure = None  # Return the partial page. The next page retries the rest of the range.
+        result = failure or page.result(is_throttled=self._is_busy)
+        if page.request.keyspace.max_bytes and not isinstance(result, Failure):
+            self._coordinator.usage.on_page(page.session, page.request, result)
+        self._send(page.session, result)
+
+    def _send(self, session: int, result: ListResult | Failure) -> None:
+        if session == INTERNAL:
+            self._coordinator.internal.results.append(result)
+        else:
+            self._out.pages.append((SessionId(session), result))
+
+    def _drop_parts(self, page: ScanPage) -> None:
+        for part in page.parts:
+            self._parts.pop(part.id, None)
+        page.parts = []
+        if page in self._waiting:
+            self._waiting.remove(page)
+
+    # ---- querying the owners -------------------------------------------------------------
+
+    def _request_more(self, page: ScanPage, part: PagePart, quorum: Quorum) -> bool:
+        """Ask more owners until a quorum is likely to be met. Return False if it cannot be."""
+        suspects, (owners, r) = self._coordinator.suspects, quorum
+        responded = quorum.count(part.responses)
+        waits = [node for node in part.requests if node in owners and part.is_awaiting(node)]
+        if responded + len(waits) >= r and suspects.isdisjoint(waits):
+            return True
+        fresh = [node for node in filter(self._is_linked, owners) if node not in part.requests]
+        if responded + len(waits) + len(fresh) < r:
+            return False
+        # Ask one replica of all first, so that the others need only send a digest. A small scan
+        # asks r replicas at once, to save a round trip.
+        wanted = r if part.responses or page.is_small else int(quorum is part.quorums[0])
+        missing = wanted - responded - sum(node not in suspects for node in waits)
+        own, is_remote = self._replica.number, self._replica.topology.is_remote
+        slow = self._coordinator.stragglers
+        fresh.sort(key=lambda x: (x in suspects, x != own, is_remote(own, x), x in slow))
+        for node in fresh[: max(0, missing)]:
+            self._request_slice(page, part, node)
+        return True
+
+    def _request_slice(self, page: ScanPage, part: PagePart, node: NodeNumber) -> None:
+        unavailable = {*self._coordinator.suspects, *part.failed}
+        slice_request = page.request_for(part, node, unavailable=unavailable)
+        if node == self._replica.number:
+            self._slices.on_request(node, slice_request, self._out)
+        else:
+            self._out.send(node, slice_request)
+
+    def _is_linked(self, node: NodeNumber) -> bool:
+        return node == self._replica.number or node in self._coordinator.reachable
+
+    def _why_ignored(self, node: NodeNumber, response: object, request: ClientList) -> str:
+        """Return why a response does not count towards r, or "" if it counts."""
+        if not isinstance(response, SliceResponse):
+            return _OLD
+        if response.status is not Status.DONE:
+            return response.status.name.lower()
+        space = request.keyspace
+        must_be_current = request.scope or (space.n > 1 and request.r + space.w > space.n)
+        if node == self._replica.number and not self._coordinator.has_met and must_be_current:
+            return "has not connected to another node yet"
+        return ""
+
+    # ---- merging the responses -----------------------------------------------------------
+
+    def _merge(self, page: ScanPage, part: PagePart) -> None:
+        request = page.request
+        responses = list(part.responses.values())
+        if request.what is ScanDetail.RECORDS:
+            self._merge_records(page, part, responses)
+            return
+        now_ms = 0 if request.lists_candidates else self._wall_ms
+        # The replicas of 0.2.0 do not apply these two filters, so the keys must be examined here.
+        is_filtered = request.span.is_entries_only or request.span.hides_members
+        if request.what is ScanDetail.COUNT and not is_filtered:
+            counted = count_agreed(responses, now_ms=now_ms)
+            if counted is not None:
+                part.counted, part.place, part.rows = counted, responses[0].place, {}
+                return
+        merged = merge(responses, now_ms=now_ms, is_reverse=request.span.is_reverse)
+        part.place = merged.place
+        every = merged.keys
+        if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
+            every = {key: is_agreed for key, is_agreed in every.items() if is_entry(key)}
+        if request.span.hides_members and any(each is not responses[0] for each in responses):
+            # A replica of 0.2.0 does not hide such keys, and then differs from the others.
+            every = {key: is_agreed for key, is_agreed in every.items() if not is_member(key)}
+        _hide_cache_locks(request, every)
+        if request.what is ScanDetail.ITEMS:
+            part.rows = self._items(request, every, responses)
+        elif request.lists_candidates:
+            part.rows = {key: ListedKey(key) for key in every}
+        else:
+            part.rows = {key: ListedKey(key) if agreed else None for key, agreed in every.items()}
+        page.trim(part)
+        if None in part.rows.values():
+            self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
+            self._start_reads()
+
+    def _merge_records(
+        self, page: ScanPage, part: PagePart, responses: Sequence[SliceResponse]
+    ) -> None:
+        try:
+            merged = merge_records(responses, is_reverse=page.request.span.is_reverse)
+        except DamagedRecord as exc:
+            confirming = [node for node in part.responses if part.requests[node].is_digest_only]
+            if confirming:
+                # Fetch the full records from the owners that sent only a digest: theirs may be
+                # undamaged.
+                for node in confirming:
+                    del part.responses[node]
+                    self._request_slice(page, part, node)
+                return
+            part.failure = self._failed(
+                page.request, ErrorCode.CORRUPT_DATA, f"the scan found a damaged record: {exc}"
+            )
+            return
+        part.place = merged.place
+        _hide_cache_locks(page.request, merged.records)
+        part.rows = {key: ListedKey(key, record) for key, record in merged.records.items()}
+
+    def _items(
+        self,
+        request: ClientList,
+        keys: Mapping[StorageKey, bool],
+        responses: Sequence[SliceResponse],
+    ) -> dict[StorageKey, ListedKey | None]:
+        """Map each key on which the replicas agree to its value and metadata. Map every other key
+        to None, because it needs a quorum read.
+        """
+        records: dict[StorageKey, bytes] = {}
+        for response in responses:
+            records.update(zip(response.keys, response.records, strict=False))
+        rows: dict[StorageKey, ListedKey | None] = dict.fromkeys(keys)
+        for key in compress(keys, keys.values()):
+            record = records.get(key, b"")
+            if (found := visible_value(key, record)) is None:
+                rows[key] = self._decoded_item(key, record)
+                continue
+            context = b"" if request.is_bare else sign_vector(self._cluster_key, key, found.vector)
+            item = key, found.value, context, found.timestamp, found.expires_ms, 0, None
+            rows[key] = _new(ListedKey, item)
+        return rows
+
+    def _decoded_item(self, key: StorageKey, record: bytes) -> ListedKey | None:
+        """Return a key's scan result by fully decoding its record.
+
+        This is the slow path for records that `visible_value` cannot handle, such as those whose
+        causal context is not a plain version vector. Returns None if the record is missing or
+        damaged, and so needs a quorum read.
+        """
+        with suppress(DamagedRecord):
+            held = decode(key, record)
+            (version,) = held.versions
+            context = sign_context(self._cluster_key, key, held.context)
+            return ListedKey(key, version.value, context, version.timestamp, version.expires_ms)
+        return None
+
+    # ---- keys that are read one by one ---------------------------------------------------
+
+    def _start_reads(self) -> None:
+        while self._unread and len(self._reads) < PAGE_READS:
+            part, key = self._unread.popleft()
+            page = self._page_of(part)
+            if page is None or part.rows is None or key not in part.rows:
+                continue
+            read_id = self._coordinator.internal.expect(self._on_read)
+            self._reads[read_id] = (part, key)
+            request = page.request
+            get = ClientGet(
+                read_id,
+                key,
+                request.keyspace,
+                request.r,
+                Instant(request.deadline_us),
+                NOTHING_SEEN,
+                b"",
+                explain=False,
+                with_header=not is_entry(key),
+                scope=request.scope,
+            )
+            self._coordinator.on_get(INTERNAL, get)
+
+    def _on_read(self, result: Result) -> None:
+        part, key = self._reads.pop(result.id)
+        page = self._page_of(part)
+        if page is not None and part.rows is not None and key in part.rows:
+            if isinstance(result, Failure):
+                part.end_before(key, result._replace(id=page.request.id))
+            else:
+                assert isinstance(result, GetResult)
+                part.take_read(key, result, page.request.what)
+            page.trim(part)
+            self._finish_step_if_done(page)
+        self._start_reads()
+
+    def _page_of(self, part: PagePart) -> ScanPage | None:
+        """Return the scan page to which a per-partition part belongs, or None if the part was
+        abandoned.
+        """
+        return next((page for page in self._pages if part in page.parts), None)
+
+    # ---- failures ------------------------------------------------------------------------
+
+    def _refusal(self, request: ClientList) -> Failure | None:
+        if len(self._pages) >= PAGES_MAX:
+            text = f"node overloaded: {len(self._pages)} scans are in progress"
+            failure = self._failed(request, ErrorCode.OVERLOADED, text)
+            return failure._replace(retry_after_ms=OVERLOADED_RETRY_MS)
+        if self._coordinator.clock_is_off:
+            return self._failed(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF)
+        return None
+
+    def _quorum_failure(self, request: ClientList, part: PagePart, quorum: Quorum) -> Failure:
+        reachable = list(filter(self._is_linked, part.owners))
+        outcomes = dict.fromkeys(reachable, "pending")
+        outcomes |= dict.fromkeys(part.responses, "listed") | part.failed
+        replies = [ReplyReport(each, outcomes.get(each, "unreached"), 0) for each in part.owners]
+        # The scan fails as soon as r is out of reach, so the remaining replicas may not be asked.
+        reachable = [node for node in reachable if node in quorum.nodes]
+        if len(reachable) < quorum.needed:
+            count, state = len(reachable), "are reachable"
+        else:
+            count, state = sum(each not in part.failed for each in reachable), "can respond"
+        text = f"read quorum not met: {count} of {quorum.needed} required replicas {state}"
+        if (
+            request.scope
+            and len(names := {*map(self._replica.topology.region_of.get, quorum.nodes)}) == 1
+        ):
+            text += f" in region {names.pop()}"
+        if _OLD in part.failed.values():
+            text += "; the others run an older version and must be upgraded first"
+        return self._failed(request, ErrorCode.UNAVAILABLE, text, replies)
+
+    def _failed(
+        self, request: ClientList, code: ErrorCode, text: str, replies: Iterable[ReplyReport] = ()
+    ) -> Failure:
+        return Failure(request.id, code, Outcome.NONE, text, 0, tuple(replies))

@@ -1,0 +1,238 @@
+"""A replica's side of a scan: reads a key range (slice) of the local store for a coordinator.
+
+A SliceRequest is served by one scan of the store per iteration of the node's loop, and the response
+is sent once its records are durable. For each key, the response gives the record's hash and the
+time at which the value expires. If another replica has already returned the range, the response
+gives only a digest, which often needs no read (kvnode.core.requests.scan.tree_check).
+
+A response includes every matching key before its position (`place`), and always advances by at
+least one key. A replica that is still catching up responds with the status UNPROVEN. The number of
+concurrent requests is bounded.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import cast
+
+from kvnode.core.base.batch import Family
+from kvnode.core.constants import (
+    SLICE_BYTES,
+    SLICE_KEYS,
+    SLICE_STEP,
+    SLICE_TREE_CHECK,
+    SLICES_MAX,
+)
+from kvnode.core.keys import (
+    StorageKey,
+    has_head,
+    is_entry,
+    is_member,
+    is_plain,
+    keyspace_of_head,
+    members_of,
+    partition_bounds,
+    sort_part_at,
+)
+from kvnode.core.messages.events import NodeNumber, Outbox, Status
+from kvnode.core.messages.scans import KeyRange, SliceRequest, SliceResponse, refuse_slice
+from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any, xor_of
+from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.scan.merging import digest_of
+from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
+from kvnode.core.tasks.runner import Runner, TaskGroup
+from kvnode.core.tasks.steps import Sleep, Steps
+from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
+from kvproto.typed_keys import MEMBER_MARK
+
+_compiled = compiled("filter_slice")
+_TOKEN_BYTES = 8
+
+
+class SliceReader:
+    """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
+
+    __slots__ = ("_replica", "_runner", "_tasks")
+
+    def __init__(self, replica: Replica, runner: Runner) -> None:
+        self._replica, self._runner = replica, runner
+        self._tasks: TaskGroup[object] = TaskGroup(runner)
+
+    def on_request(self, peer: NodeNumber, request: SliceRequest, out: Outbox) -> None:
+        """Start reading a key range from the local store for a scan's coordinator."""
+        bits = self._replica.topology.partition_bits
+        if not 0 <= request.partition < 1 << bits or len(self._tasks) >= SLICES_MAX:
+            out.send(peer, refuse_slice(request, Status.REFUSED_LOAD))
+            return
+        first, last = partition_bounds(request.partition, bits)
+        span, limit = request.span, max(1, min(request.limit, SLICE_KEYS))
+        start, end = max(first, span.start), min(span.end or last or b"", last or span.end)
+        if (start, end, limit) != (span.start, span.end, request.limit):
+            request = request._replace(span=span._replace(start=start, end=end), limit=limit)
+        self._tasks.start(object(), self._serve(peer, request))
+
+    def _serve(self, peer: NodeNumber, request: SliceRequest) -> Steps[None]:
+        span = request.span
+        if self._is_confirmed_by_trees(request):
+            response = refuse_slice(request, self._status(request))._replace(digest=request.xor)
+            is_dirty = self._replica.has_dirty_in(span.start, span.end)
+        else:
+            response = yield from self._read(request)
+            is_dirty = self._replica.has_dirty(response.keys)
+            if request.is_digest_only:
+                response = _digest_only(response)
+            elif response.xor and response.examined < SLICE_TREE_CHECK:
+                response = response._replace(xor=0)
+        self._runner.tick.out.send(peer, response, durable=is_dirty)
+
+    def _is_confirmed_by_trees(self, request: SliceRequest) -> bool:
+        """Return whether the hash trees show that the range is the one that the request names."""
+        trees, bits = self._replica.trees, self._replica.topology.partition_bits
+        if (check := TreeCheck.begin(request, trees, bits)) is None:
+            return False
+        keyspace = keyspace_of_head(request.span.head)
+        for start, end in check.edges:
+            page = self._runner.store.scan(
+                Family.RECORDS, start, end, SLICE_STEP, keyspace=keyspace
+            )
+            if not page.is_last:
+                return False
+            check.xor ^= xor_of_records(page.pairs)
+        return check.is_confirmed(trees)
+
+    def _read(self, request: SliceRequest) -> Steps[SliceResponse]:
+        """Read a step in each turn, until the range, the record limit or the byte limit ends."""
+        # The store's keyspace index can only skip whole tokens (key hashes). All entries of a
+        # collection share one token, so the index cannot help there.
+        keyspace = b"" if _is_one_token(request.span) else keyspace_of_head(request.span.head)
+        result = None
+        while True:
+            span = request.span
+            pairs, is_last = self._runner.store.scan(
+                Family.RECORDS, span.start, span.end or None, min(request.limit, SLICE_STEP),
+                is_reverse=span.is_reverse, keyspace=keyspace,
+            )  # fmt: skip
+            step = slice_of(request, pairs, self._status(request), is_whole=is_last)
+            result = step if result is None else _joined(result, step)
+            place, limit = step.place, request.limit - step.examined
+            if not (place and limit > 0 and place == _position_after(pairs[-1][0], span)):
+                return result
+            max_bytes = request.max_bytes - sum(map(len, step.records))
+            request = request._replace(span=span.after(place), limit=limit, max_bytes=max_bytes)
+            yield Sleep()
+
+    def _status(self, request: SliceRequest) -> Status:
+        return Status.DONE if self._replica.proofs.is_proven(request.partition) else Status.UNPROVEN
+
+
+def _is_one_token(span: KeyRange) -> bool:
+    return span.start[:_TOKEN_BYTES] == span.end[:_TOKEN_BYTES]
+
+
+def _digest_only(full: SliceResponse) -> SliceResponse:
+    digest = digest_of(full.states)
+    return SliceResponse(full.id, full.status, (), (), (), (), full.place, full.examined, digest)
+
+
+def _joined(first: SliceResponse, second: SliceResponse) -> SliceResponse:
+    return SliceResponse(
+        second.id,
+        second.status,
+        first.keys + second.keys,
+        first.states + second.states,
+        first.expiries + second.expiries,
+        first.records + second.records,
+        second.place,
+        first.examined + second.examined,
+        xor=first.xor ^ second.xor,
+    )
+
+
+def slice_of(
+    request: SliceRequest, pairs: Sequence[tuple[bytes, bytes]], status: Status, *, is_whole: bool
+) -> SliceResponse:
+    """Build the response to a scan request from the (key, record) pairs that the store returned.
+
+    `is_whole` means that the pairs reach the end of the requested range.
+    """
+    span, every = request.span, pairs
+    place = b"" if is_whole else _position_after(pairs[-1][0], span)
+    if span.is_entries_only:
+        pairs = [pair for pair in pairs if is_entry(pair[0])]
+    if span.hides_members:
+        pairs = [pair for pair in pairs if MEMBER_MARK not in pair[0] or not is_member(pair[0])]
+    found = None if request.is_only_replica else _compiled(pairs, span.head, span.is_plain)
+    rows, states, expiries = found or sliced_py(pairs, span, verifies=request.is_only_replica)
+    keys, records = zip(*rows, strict=True) if rows else ((), ())
+    cut = every  # These are the pairs before `place`, unless the scan runs in reverse.
+    if not request.with_records:
+        records = ()
+    elif (count := _fitting(records, request.max_bytes)) < len(records):
+        keys, records = keys[:count], records[:count]
+        states, expiries = states[:count], expiries[:count]
+        place = _position_after(keys[-1], span) if keys else span.start
+        cut = every[: bisect_left(every, (place,))]
+    xor = 0
+    if not (request.is_digest_only or request.is_only_replica or _is_one_token(span)):
+        xor = xor_of(states) if len(states) == len(cut) else xor_of_records(cut)
+    return SliceResponse(
+        request.id, status, keys, states, expiries, records, place, len(every), xor=xor
+    )
+
+
+_Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]]
+
+
+def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: bool) -> _Sliced:
+    """Return the matching keys with their records, their record hashes and their expiry times.
+
+    This is the Python version of the C function `filter_slice`. It handles every kind of record,
+    and verifies the records' checksums if `verifies` is set.
+    """
+    every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
+    rows = [pair for pair in every if has_head(pair[0], span.head)]
+    if span.is_plain:
+        rows = [pair for pair in rows if is_plain(pair[0])]
+    found = [_state(key, data, verifies=verifies) for key, data in rows]
+    states, expiries = zip(*found, strict=True) if found else ((), ())
+    return rows, states, expiries
+
+
+def _fitting(records: Sequence[bytes], max_bytes: int) -> int:
+    """Return how many of these records fit into `max_bytes` bytes.
+
+    If `max_bytes` is the full `SLICE_BYTES`, the result is at least 1, so that a larger record can
+    be sent.
+    """
+    count = bisect_right(list(accumulate(map(len, records))), max_bytes)
+    return count or int(max_bytes >= SLICE_BYTES)
+
+
+def _state(key: StorageKey, data: bytes, *, verifies: bool) -> tuple[int, int]:
+    """Return a record's hash and the expiry time of its value (see `expiry_of`).
+
+    For a damaged record, the expiry is UNDECIDED, which makes the coordinator use a quorum read.
+    """
+    try:
+        if verifies:
+            verify(key, data)
+        return fingerprint(key, data), expiry_of(data)
+    except (DamagedRecord, IndexError):
+        return fingerprint_of_any(key, b""), UNDECIDED
+
+
+def _position_after(key: bytes, span: KeyRange) -> bytes:
+    """Return the position at which a scan continues after a key.
+
+    If the key is in a collection whose entries the scan does not want, the position is after that
+    whole collection. Likewise, one step passes all members of a typed key if they are hidden.
+    """
+    if span.hides_members and is_member(key) and has_head(key, span.head):
+        first, after = members_of(key)
+        return first if span.is_reverse else after
+    if span.is_reverse:
+        return key
+    end = sort_part_at(key) if span.is_plain or not has_head(key, span.head) else len(key)
+    return key + b"\x00" if end == len(key) else key[: end - 1] + b"\x02"

@@ -1,0 +1,164 @@
+"""Feature levels, which let nodes of different releases share a cluster during an upgrade.
+
+Every node announces its level in the handshake (kvnode.runtime.peers.identity). A node supports all
+features up to its level, and uses a feature only if the peers that it affects support it too.
+
+A feature that older nodes would misunderstand gets a name in `FeatureLevel`, for the level of the
+next release. Levels that have been released never change, because their numbers are sent to peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+
+from kvnode.core.ring.topology import Member
+
+
+class FeatureLevel(IntEnum):
+    """One level for each release that added features, followed by the names of those features."""
+
+    V0_1 = 1
+    """Release 0.1.0."""
+
+    V0_2 = 2
+    """Release 0.2.0."""
+    TOPOLOGY_CHANGES = V0_2
+    """Takes part in Paxos rounds that change the topology. An older node would drop the fields of a
+    changed topology that it does not know.
+    """
+    COUNTERS = V0_2
+    """Counters and touches (TTL updates). An older node would treat concurrent increments as a
+    conflict, and a touch as an ordinary write.
+    """
+
+    V0_3 = 3
+    """Release 0.3.0."""
+    ACK_RANGES = V0_3
+    """Accepts one acknowledgement for a range of consecutive replica writes. Release 0.2.0 knows
+    ranges too, but can crash if one includes an increment.
+    """
+    ENCRYPTED_CURSORS = V0_3
+    """Continues a scan from an encrypted cursor."""
+    LARGE_COLLECTION_EXCHANGES = V0_3
+    """Compares large collections during anti-entropy without crashing
+    (kvnode.core.jobs.antientropy.legacy_guard).
+    """
+    CLEANUP = V0_3
+    """Reads counters that were folded or closed during a concurrent write, and purges their
+    tombstones (kvnode.core.jobs.reaping.cleanup).
+    """
+    CONDITIONAL_WRITES = V0_3
+    """Takes part in Paxos rounds for single keys (kvnode.core.requests.conditional)."""
+    FLUSHES = V0_3
+    """Removes the earlier generations of a flushed keyspace (kvnode.core.replica.dropped)."""
+    PUBLICATIONS = V0_3
+    """Delivers the messages of Redis's PUBLISH (kvnode.runtime.peers.publications)."""
+    TYPED_KEYS = V0_3
+    """Keeps the headers of typed keys (kvnode.core.versions.types.header)."""
+
+    V0_4 = 4
+    """Release 0.4.0."""
+    LATCHES = V0_4
+    """Grants latches (kvnode.core.requests.latches), and knows the keyspace setting
+    `isolate_commands`.
+    """
+    SUBSCRIBER_COUNTS = V0_4
+    """Reports its subscribers to other nodes (kvnode.redis.commands.subscriber_counts)."""
+    SUMMARIES = V0_4
+    """Answers for the sizes and ranks of typed keys from memory (kvnode.core.jobs.summaries)."""
+    FEED = V0_4
+    """Keeps and serves a journal for the change feed, and delivers keyspace notifications."""
+    SIZE_LIMITS = V0_4
+    """Knows and enforces the keyspace settings `max_bytes` and `evict`."""
+    REGIONS = V0_4
+    """Knows regions, and the keyspace settings `consistency` and `home`."""
+    SHARED_POPS = V0_4
+    """Serves several pops of a list in one call (kvnode.redis.typed.lists.takers)."""
+    REMNANTS = V0_4
+    """Accepts and reads proposals for former counters and typed keys
+    (kvnode.core.requests.conditional.remnants).
+    """
+
+    V0_5 = 5
+    """Release 0.5.0."""
+    JOURNAL_COPIES = V0_5
+    """Stores and serves the journals of departed members (kvnode.core.jobs.journal.handoff)."""
+    WHOLE_COMMANDS = V0_5
+    """Reports that it is full, and finishes admitted commands (kvnode.core.replica.space)."""
+    AGREED_TIMES = V0_5
+    """Keeps coordinating in an even split of the clocks
+    (kvnode.core.membership.liveness.clock_skew).
+    """
+    FORWARDED_CALLS = V0_5
+    """Serves the gRPC calls that a sick peer forwards (kvnode.runtime.clients.forwarding)."""
+    GROUPS = V0_5
+    """Keeps the groups when it computes a placement (kvnode.core.ring.assignment.placement)."""
+    QUIET_PEERS = V0_5
+    """Needs no regular heartbeats from every peer (kvnode.core.membership.liveness.detector)."""
+    TOKEN_RANGES = V0_5
+    """Coordinates scans of a range of tokens (kvnode.runtime.clients.scans)."""
+    ABSENT_DELETES = V0_5
+    """Accepts a conditional delete of an absent key (kvnode.redis.values.rewrites)."""
+    EXPULSION = V0_5
+    """Exchanges no data with an expelled member (kvnode.core.jobs.rebalance.expulsion)."""
+
+    ALL_WRITE_OPERATIONS = V0_3
+    """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
+
+
+CURRENT_LEVEL = max(FeatureLevel)
+"""The feature level that this node supports and announces to its peers."""
+
+
+class PeerLevels:
+    """The feature level of each peer, as of its latest handshake with this process.
+
+    Before the first handshake a peer's level is unknown. Such a peer is assumed to be up to date,
+    so that a node that is down does not disable a feature. Where a wrong guess would do lasting
+    harm, pass `unknown=FeatureLevel.V0_1`.
+    """
+
+    __slots__ = ("_levels", "_remembered")
+
+    def __init__(self, own_number: int) -> None:
+        self._levels = {own_number: CURRENT_LEVEL}
+        self._remembered: dict[int, FeatureLevel] = {}
+
+    def record(self, node: int, level: FeatureLevel) -> None:
+        """Record the feature level that a peer announced. A downgrade of the peer lowers its
+        level.
+        """
+        self._levels[node] = level
+
+    def remember(self, node: int, level: FeatureLevel) -> None:
+        """Record the level that a peer announced to an earlier process of this node."""
+        self._remembered[node] = level
+
+    def unconfirmed(self, feature: FeatureLevel, members: Iterable[Member]) -> list[str]:
+        """Return the ids of the members whose last known level, even from before a restart of this
+        node, does not include a feature. The peer may have been downgraded since.
+        """
+        known = self._remembered | self._levels
+        return [member.id for member in members if known.get(member.number, 0) < feature]
+
+    def supports(self, node: int, feature: FeatureLevel) -> bool:
+        """Return whether one peer supports a feature."""
+        return self._levels.get(node, CURRENT_LEVEL) >= feature
+
+    def lacking(
+        self,
+        feature: FeatureLevel,
+        members: Iterable[Member],
+        *,
+        unknown: FeatureLevel = CURRENT_LEVEL,
+    ) -> list[str]:
+        """Return the ids of the members that do not support a feature.
+
+        Args:
+            feature: The feature that is about to be used.
+            members: The members that must support it.
+            unknown: The level to assume for a member that has not announced one.
+        """
+        levels = self._levels
+        return [member.id for member in members if levels.get(member.number, unknown) < feature]

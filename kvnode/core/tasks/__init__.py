@@ -1,0 +1,1 @@
+"""Runs background work as tasks, and handles its exceptions."""

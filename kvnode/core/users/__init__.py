@@ -1,1 +1,0 @@
-"""Users and their rights, as stored in the topology."""

@@ -1,0 +1,121 @@
+"""Tests for the messages that tell an operator what rebalancing is waiting for."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvnode.core.jobs.rebalance.blockers import waiting
+from kvnode.core.jobs.rebalance.steps import due
+from kvnode.core.ring.changes import (
+    AddNode,
+    RemoveNode,
+    SteerTransfers,
+    TransferAction,
+    changed,
+)
+from kvnode.core.ring.member_status import ClusterView
+from kvnode.core.ring.topology import Keyspace, Topology
+from tests.support.core.topologies import born, seen, settled, steps
+
+GB = 10**9
+JOINING = changed(born(), [AddNode("n6", "a:6")], b"", may_split=False)
+
+
+def filling() -> Topology:
+    return due(JOINING, seen(JOINING)) or JOINING
+
+
+def unproven(topology: Topology) -> ClusterView:
+    view = seen(topology)
+    reported = {number: each._replace(proven=frozenset()) for number, each in view.statuses.items()}
+    return replace(view, statuses=reported)
+
+
+def test_no_blockers_if_nothing_moves_or_every_step_is_due() -> None:
+    assert waiting(born(), seen(born())) == ()
+    assert waiting(JOINING, seen(JOINING)) == ()
+
+
+def test_unreachable_pending_replica_is_named_with_the_remedies() -> None:
+    text = (
+        "n6 is unreachable, which blocks 128 partitions: start it or fix the fault that "
+        "`kvnode status` shows, or run `kvnode transfers "
+        "--cancel`; only if its disk is permanently lost, run `kvnode remove n6 --lost`"
+    )
+    assert waiting(JOINING, seen(JOINING, away=[6])) == (text,)
+    assert waiting(filling(), seen(filling(), away=[6])) == (text,)
+
+
+def test_streaming_pending_replica_is_shown_with_its_remaining_partitions() -> None:
+    assert waiting(filling(), unproven(filling())) == ("n6 has 128 partitions left to receive",)
+
+
+def test_pending_replica_without_disk_space_is_named_with_the_sizes() -> None:
+    full = seen(JOINING, copy_bytes=12 * GB // 10, free_bytes=9 * GB // 10)
+    (line,) = waiting(JOINING, full)
+    first = JOINING.goals[0].partition
+    assert line == (
+        f"n6 has too little free space for partition {first} (1.2 GB): 900.0 MB "
+        f"free, which blocks 128 partitions"
+    )
+
+
+def test_paused_rebalancing_shows_how_to_resume() -> None:
+    paused = changed(JOINING, [SteerTransfers(TransferAction.PAUSE)], b"")
+    line = "paused: 128 partitions will move after `kvnode transfers --resume`"
+    assert waiting(paused, seen(paused)) == (line,)
+
+
+def test_under_replicated_partitions_are_reported_after_a_cancelled_transfer() -> None:
+    few = changed(born(3), [RemoveNode("n3", lost=True)], b"lost")
+    while (following := due(few, seen(few))) is not None:
+        few = following
+    assert waiting(few, seen(few)) == (), "nobody could hold them"
+    joining = changed(few, [AddNode("n4", "a:4")], b"")
+    cancelled = changed(joining, [SteerTransfers(TransferAction.CANCEL)], b"")
+    line = (
+        "256 partitions with fewer than 3 replicas: run `kvnode transfers --resume` to create them"
+    )
+    assert waiting(cancelled, seen(cancelled)) == (line,)
+    resumed = changed(cancelled, [SteerTransfers(TransferAction.RESUME)], b"")
+    assert len(resumed.goals) == 256
+
+
+def test_lost_replica_that_only_a_new_node_can_replace_is_reported() -> None:
+    narrow = Keyspace(name="narrow", n=2, w=2, r=1)
+    few = settled(born(3, Keyspace(name="default"), narrow), RemoveNode("n3", lost=True))
+    lacking = sum(len(few.current_replicas(each, 2)) == 1 for each in range(few.partitions))
+    (line,) = waiting(few, seen(few))
+    assert line.startswith(f"{lacking} partitions of keyspace narrow with fewer than 2 replicas: ")
+    more = settled(few, AddNode("n4", "a:4"))
+    assert waiting(more, seen(more)) == ()
+    assert all(len(more.current_replicas(each, 2)) == 2 for each in range(more.partitions))
+
+
+def test_old_replicas_that_may_not_know_the_new_topology_are_named() -> None:
+    handed = due(filling(), seen(filling()))
+    assert handed is not None
+    lines = waiting(handed, seen(handed, away=[1, 2]))
+    assert any(line.startswith("n1 and n2 may not know the new replicas of ") for line in lines)
+
+
+def test_leaving_node_that_may_still_have_data_is_reported() -> None:
+    leaving = changed(JOINING, [RemoveNode("n6")], b"")
+    view = seen(leaving)
+    keeps = {**view.statuses, 6: view.statuses[6]._replace(keeps=True)}
+    (line,) = waiting(leaving, replace(view, statuses=keeps))
+    assert line == "n6 will leave once it has handed its remaining data over"
+    (line,) = waiting(leaving, seen(leaving, away=[6]))
+    assert line == (
+        "n6 is unreachable and may hold data that other nodes need: start it or fix the fault "
+        "that `kvnode status` shows; only if its disk is "
+        "permanently lost, run `kvnode remove n6 --lost`"
+    )
+
+
+def test_leaving_node_needed_for_a_majority_is_reported() -> None:
+    leaving = steps(changed(born(), [RemoveNode("n5")], b""))[-2]
+    (line,) = waiting(leaving, seen(leaving, away=[1, 2]))
+    assert line.startswith(
+        "n5 cannot leave until a majority of the remaining members is reachable: start"
+    )

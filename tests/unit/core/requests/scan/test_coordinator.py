@@ -1,0 +1,436 @@
+"""Tests that a scan returns each key on r replicas once, and replaces or names missing nodes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.base.request_ids import CLIENT_SCAN_TAG, TAG_MASK
+from kvnode.core.constants import PAGE_KEYS_BUSY, PAGE_REST_TIMES, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
+from kvnode.core.keys import StorageKey, decode_key, encode_key, partition_of_key
+from kvnode.core.messages.background import BackgroundResponses, KeysResponse
+from kvnode.core.messages.events import (
+    ClientOps,
+    ErrorCode,
+    Failure,
+    PeerSuspect,
+    ReplicaRead,
+    SessionId,
+)
+from kvnode.core.messages.scans import (
+    ListedKey,
+    ListResult,
+    ScanDetail,
+    SliceRequest,
+    SliceResponse,
+)
+from kvnode.core.requests.key_ranges import all_entries_of, entries_of, keys_of
+from kvnode.core.ring.changes import DropKeyspace, changed
+from kvnode.core.versions.record import decode
+from kvproto.stragglers import CONCLUSIVE
+from tests.support.core.cluster import Cluster
+from tests.support.core.scans import request_page, scan_all, scan_cluster, scan_page, store
+from tests.unit.core.builders import DEFAULT, SIBLINGS, get, record, tombstone, topology, version
+
+EVERY = keys_of(DEFAULT)
+KEYS = [encode_key("default", b"%d" % number) for number in range(300)]
+
+
+def cores(count: int = 3) -> Cluster:
+    """Return a cluster in which every replica has all its keys."""
+    made = scan_cluster(count)
+    for key in KEYS:
+        store(made, key, record(version("a1", key=key)))
+    return made
+
+
+def stall(cluster: Cluster, *numbers: int) -> None:
+    """Delay all messages to these nodes, without their peers noticing."""
+    cluster.hold(lambda _sender, receiver, _message: receiver in numbers)
+
+
+def suspect(cluster: Cluster, number: int) -> None:
+    for other in cluster.hosts.keys() - {number}:
+        cluster.turn(other, PeerSuspect(number))
+    cluster.deliver()
+
+
+def names(listed: list[ListedKey]) -> list[bytes]:
+    return [decode_key(row.key).partition_part for row in listed]
+
+
+def reads(cluster: Cluster) -> list[StorageKey]:
+    """Return the keys that needed an individual quorum read."""
+    return [message.key for _, _, message in cluster.sent if isinstance(message, ReplicaRead)]
+
+
+def failure(cluster: Cluster) -> Failure:
+    [answer] = cluster.pages
+    assert isinstance(answer, Failure), answer
+    return answer
+
+
+@pytest.mark.parametrize("limit", [1, 7, 4_096])
+def test_scan_returns_every_key_once_in_storage_order(limit: int) -> None:
+    cluster = cores()
+    assert [row.key for row in scan_all(cluster, EVERY, limit=limit)] == sorted(KEYS)
+    assert reads(cluster) == []
+
+
+@pytest.mark.slow
+def test_an_empty_keyspace_is_listed_in_few_steps() -> None:
+    cluster = scan_cluster(replace_partitions(1_024))
+    assert scan_all(cluster, EVERY) == []
+    requested = [
+        message for _, to, message in cluster.sent if isinstance(message, SliceRequest) and to > 0
+    ]
+    assert len(requested) == 2 * 1_024
+    assert all(request.id & TAG_MASK == CLIENT_SCAN_TAG for request in requested)
+
+
+def replace_partitions(partitions: int):  # type: ignore[no-untyped-def]
+    made = topology()
+    rows = made.owner_numbers[:1] * partitions
+    return replace(made, partitions=partitions, owner_numbers=rows)
+
+
+@pytest.mark.parametrize("what", [ScanDetail.KEYS, ScanDetail.ITEMS, ScanDetail.RECORDS])
+@pytest.mark.parametrize("is_old", [False, True])
+def test_one_replica_sends_the_data_and_the_others_confirm_it(
+    what: ScanDetail, is_old: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_old:  # An old node always sends the full response.
+        monkeypatch.setattr(
+            "kvnode.core.requests.scan.slices._digest_only", lambda reported: reported
+        )
+    cluster = cores()
+    listed = scan_all(cluster, EVERY, what=what)
+    assert [row.key for row in listed] == sorted(KEYS)
+    responses = [response for _, _, response in cluster.sent if isinstance(response, SliceResponse)]
+    assert sum(len(response.keys) for response in responses) == (2 if is_old else 1) * len(KEYS)
+    assert sum(len(response.records) for response in responses) == (
+        what is not ScanDetail.KEYS
+    ) * len(KEYS)
+    assert reads(cluster) == []
+
+
+def test_scan_returns_contexts_only_on_request() -> None:
+    cluster = cores()
+    for is_bare in (False, True):
+        items = scan_all(cluster, EVERY, what=ScanDetail.ITEMS, is_bare=is_bare)
+        assert {bool(row.context) for row in items} == {not is_bare}
+
+
+def test_duplicate_response_does_not_count_for_another_replica() -> None:
+    cluster = cores()
+    store(cluster, KEYS[0], record(version("a2", b"new", 5, key=KEYS[0])), 2, 3)
+    cluster.drops = cluster.receive  # This delivers a copy of each message, and drops none.
+    found = {row.key: row.value for row in scan_all(cluster, EVERY, what=ScanDetail.ITEMS)}
+    assert found == {key: b"new" if key == KEYS[0] else b"a1" for key in KEYS}
+
+
+@pytest.mark.parametrize("holders", [(1, 2), (1, 3), (2, 3)])
+def test_key_on_w_replicas_is_returned_through_any_coordinator(holders: tuple[int, int]) -> None:
+    cluster = scan_cluster()
+    for number, key in enumerate(KEYS[:5], 1):
+        store(cluster, key, record(version(f"a{number}", key=key)), *holders)
+    for node in (1, 2, 3):
+        assert len(scan_all(cluster, EVERY, at=node)) == 5
+
+
+def test_key_on_which_replicas_differ_is_resolved_as_by_a_get() -> None:
+    cluster = scan_cluster()
+    old, gone, new = KEYS[:3]
+    store(cluster, old, record(version("a1", key=old)), 1)
+    store(cluster, old, record(version("a2", b"new", 5, key=old)), 2, 3)
+    store(cluster, gone, record(version("a3", key=gone)), 1)
+    store(cluster, gone, record(tombstone("a4", 5, key=gone)), 2, 3)
+    store(cluster, new, record(version("a1", key=new)))
+    items = scan_all(cluster, EVERY, what=ScanDetail.ITEMS)
+    assert {row.key: row.value for row in items} == {old: b"new", new: b"a1"}
+    assert {*reads(cluster)} == {old, gone}
+
+
+def test_concurrent_values_are_decided_by_votes_or_left_to_the_reader() -> None:
+    cluster = scan_cluster()
+    voted, left = KEYS[0], encode_key("siblings", b"k")
+    for key in (voted, left):
+        rivals = version("a1", b"a", key=key), version("b1", b"b", key=key)
+        store(cluster, key, record(*rivals, votes=((1, "a1"), (2, "a1"), (3, "b1"))))
+    [row] = scan_all(cluster, EVERY, what=ScanDetail.ITEMS)
+    assert (row.value, row.confidence) == (b"a", 1)
+    [row] = scan_all(cluster, keys_of(SIBLINGS), what=ScanDetail.ITEMS, keyspace=SIBLINGS)
+    assert row.confidence == 4
+
+
+def test_scan_omits_deleted_and_expired_keys() -> None:
+    cluster = scan_cluster()
+    store(cluster, KEYS[0], record(tombstone("a1", key=KEYS[0])))
+    store(cluster, KEYS[1], record(version("a1", key=KEYS[1], expires_ms=5)))
+    store(cluster, KEYS[2], record(version("a1", key=KEYS[2], expires_ms=1 << 50)))
+    assert [row.key for row in scan_all(cluster, EVERY)] == [KEYS[2]]
+    assert reads(cluster) == []
+
+
+def test_scan_of_collections_omits_plain_keys() -> None:
+    cluster = cores()
+    store(cluster, KEYS[0], record(version("a2", b"new", 5, key=KEYS[0])), 2, 3)
+    entry = encode_key("default", b"room", b"entry")
+    store(cluster, entry, record(version("a1", key=entry)))
+    assert scan_all(cluster, all_entries_of(DEFAULT), what=ScanDetail.COLLECTIONS) == [
+        ListedKey(entry)
+    ]
+    assert reads(cluster) == []
+
+
+def test_count_returns_no_keys() -> None:
+    cluster = cores()
+    scan_page(cluster, EVERY, what=ScanDetail.COUNT)
+    assert cluster.pages == [ListResult(7, (), 300, b"")]
+
+
+def test_scan_uses_other_replicas_for_a_down_or_suspect_one() -> None:
+    cluster = cores(5)
+    stall(cluster, 3)
+    scan_page(cluster, EVERY)
+    assert cluster.pages == []
+    suspect(cluster, 3)
+    [page] = cluster.pages
+    assert isinstance(page, ListResult)
+    assert len(page.listed) == 300
+    cluster.release()
+    cluster.stop(2)
+    assert len(scan_all(cluster, EVERY)) == 300
+
+
+def test_suspect_data_replica_does_not_cause_individual_reads() -> None:
+    cluster = cores(5)
+    stall(cluster, 3)
+    scan_page(cluster, EVERY, what=ScanDetail.ITEMS)
+    suspect(cluster, 3)
+    [page] = cluster.pages
+    assert isinstance(page, ListResult)
+    assert {row.value for row in page.listed} == {b"a1"}
+    assert len(page.listed) == 300
+    assert reads(cluster) == []
+
+
+def test_scan_returns_available_keys_then_fails_naming_the_missing_nodes() -> None:
+    cluster = cores(5)
+    cluster.stop(4, 5)
+    scan_page(cluster, EVERY)
+    [page] = cluster.pages
+    if isinstance(page, ListResult):
+        assert page.place
+        cluster.pages.clear()
+        scan_page(cluster, EVERY._replace(start=page.place))
+    found = failure(cluster)
+    assert found.code is ErrorCode.UNAVAILABLE
+    assert {reply.node for reply in found.replies if reply.answer == "unreached"} == {4, 5}
+    assert found.message == "read quorum not met: 1 of 2 required replicas are reachable"
+
+
+def test_unproven_replica_does_not_count_towards_r() -> None:
+    cluster = cores()
+    cluster[2].replica.proofs.mark_unproven(range(16))  # type: ignore[arg-type]
+    assert len(scan_all(cluster, EVERY)) == 300
+    cluster[3].replica.proofs.mark_unproven(range(16))  # type: ignore[arg-type]
+    scan_page(cluster, EVERY)
+    assert {"unproven", "listed"} == {reply.answer for reply in failure(cluster).replies}
+
+
+def test_node_of_an_older_version_is_recognised_by_its_response_and_reported() -> None:
+    cluster = cores()
+    stall(cluster, 2, 3)
+    scan_page(cluster, EVERY)
+    for _ in range(2):
+        requested = [
+            (to, request)
+            for _, to, request in cluster.sent
+            if to != 1 and isinstance(request, SliceRequest)
+        ]
+        for node, request in requested:
+            keys = KeysResponse(
+                request.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b""
+            )
+            cluster.turn(1, BackgroundResponses(node, (keys,)))
+        cluster.deliver()
+    assert "older version" in failure(cluster).message
+
+
+def test_entries_come_in_order_from_either_end() -> None:
+    cluster = scan_cluster()
+    entries = [b"%03d" % number for number in range(300)]
+    for entry in entries:
+        key = encode_key("default", b"room", entry)
+        store(cluster, key, record(version("a1", key=key)))
+    for other in (b"roo", b"room", b"rooms"):
+        key = encode_key("default", other)
+        store(cluster, key, record(version("a1", key=key)))
+
+    def reported(limit: int = 4_096, **requested: object) -> list[bytes]:
+        span = entries_of(DEFAULT, b"room", **requested)  # type: ignore[arg-type]
+        scan_page(cluster, span, limit=limit)
+        page = cluster.pages.pop()
+        assert isinstance(page, ListResult)
+        return [decode_key(row.key).sort_part for row in page.listed]
+
+    assert reported() == entries
+    assert reported(is_reverse=True) == entries[::-1]
+    assert reported(start=b"1", end=b"2") == entries[100:200]
+    assert reported(start=b"1", end=b"2", is_reverse=True, limit=50) == entries[199:149:-1]
+    assert reported(prefix=b"29") == entries[290:]
+    assert reported(start=b"2", end=b"1") == []
+    for limit in (3, 128):
+        span = entries_of(DEFAULT, b"room", is_reverse=True)
+        assert [
+            decode_key(r.key).sort_part for r in scan_all(cluster, span, limit=limit)
+        ] == entries[::-1]
+    assert sorted(names(scan_all(cluster, EVERY))) == [b"roo", b"room", b"rooms"]
+
+
+def test_record_scan_returns_the_merge_of_the_replicas() -> None:
+    cluster = scan_cluster()
+    key, gone = KEYS[:2]
+    store(cluster, key, record(version("a1", key=key), votes=((1, "a1"),)), 1)
+    store(cluster, key, record(version("b1", key=key), votes=((2, "b1"),)), 2, 3)
+    store(cluster, gone, record(tombstone("a1", key=gone)))
+    span = keys_of(DEFAULT, is_plain=False)
+    records = {
+        row.key: decode(row.key, row.value)
+        for row in scan_all(cluster, span, what=ScanDetail.RECORDS)
+    }
+    assert records[gone] == record(tombstone("a1", key=gone))
+    assert [each.value for each in records[key].versions] == [b"a1", b"b1"]
+    assert len(records[key].votes) == 2
+
+
+def test_damaged_record_is_returned_from_another_replica() -> None:
+    cluster = cores()
+    for key in KEYS:  # Damage only the value: damage elsewhere would change the fingerprint.
+        cluster[1].damage(key)
+    span = keys_of(DEFAULT, is_plain=False)
+    found = scan_all(cluster, span, what=ScanDetail.RECORDS)
+    assert {row.value[-2:] for row in found} == {b"a1"}
+    assert len(found) == 300
+
+
+@pytest.mark.slow
+def test_scan_reads_little_more_than_it_returns() -> None:
+    cluster = scan_cluster()
+    for number in range(6_000):
+        key = encode_key("default", b"%d" % number)
+        store(cluster, key, record(version("a1", key=key)))
+    assert len(scan_all(cluster, EVERY, what=ScanDetail.ITEMS)) == 6_000
+    examined = sum(
+        message.examined for _, _, message in cluster.sent if isinstance(message, SliceResponse)
+    )
+    assert 12_000 <= examined < 13_500
+
+
+def test_page_follows_a_topology_change_and_fails_if_its_keyspace_is_dropped() -> None:
+    cluster = cores()
+    stall(cluster, 2)
+    scan_page(cluster, EVERY, r=3)
+    assert cluster.pages == []
+    cluster.install(replace(cluster.topology, epoch=cluster.topology.epoch + 1))
+    cluster.release()
+    [page] = cluster.pages
+    assert isinstance(page, ListResult)
+    assert len(page.listed) == 300
+    cluster.pages.clear()
+    request_page(cluster, keys_of(SIBLINGS), keyspace=SIBLINGS)
+    cluster.install(changed(cluster.topology, [DropKeyspace("siblings")], b"drop"))
+    cluster.deliver()
+    assert failure(cluster).code is ErrorCode.UNKNOWN_KEYSPACE
+
+
+def test_a_page_is_answered_before_its_deadline() -> None:
+    cluster = cores()
+    stall(cluster, 2, 3)
+    scan_page(cluster, EVERY)
+    cluster.advance(4.4)
+    assert cluster.pages == []
+    assert cluster[1].node.next_wake() == cluster.now + 100_000
+    cluster.advance(0.1)
+    assert failure(cluster).code is ErrorCode.TIMEOUT
+
+
+def test_too_many_concurrent_pages_are_refused_with_a_retry_delay() -> None:
+    cluster = cores()
+    stall(cluster, 2, 3)
+    for _ in range(PAGES_MAX):
+        scan_page(cluster, EVERY)
+    scan_page(cluster, EVERY)
+    assert failure(cluster).code is ErrorCode.OVERLOADED
+    assert failure(cluster).retry_after_ms > 0
+
+
+def test_under_client_load_long_scans_are_throttled_but_short_ranges_are_not() -> None:
+    cluster = cores()
+    key = KEYS[0]
+    owners = cluster.topology.current_replicas(partition_of_key(key, 4), 3)
+    asker = owners[0]
+
+    def serve() -> None:
+        cluster.turn(asker, ClientOps(SessionId(9), (get(key=key),), ()))
+
+    serve()
+    request_page(cluster, EVERY, at=asker)
+    cluster.now += 1_000  # type: ignore[assignment]
+    cluster.deliver()
+    assert cluster.pages == []
+    scan_page(cluster, entries_of(DEFAULT, b"room"), at=asker, limit=50)
+    assert cluster.pages == [ListResult(7, (), 0, b"", is_throttled=True)]
+    cluster.pages.clear()
+    scan_page(cluster, EVERY, at=asker)  # queued behind the first
+    wake = cluster[asker].node.pages.next_wake()
+    assert wake is not None
+    assert wake > cluster.now
+    for _ in range(20):
+        cluster.advance(0.001)
+    assert len(cluster.pages) == 2
+
+
+def test_throttle_pause_comes_before_the_page_is_returned() -> None:
+    cluster = scan_cluster()
+    for number in range(SLICE_BUSY + 50):
+        key = encode_key("default", b"room", b"%03d" % number)
+        store(cluster, key, record(version("a1", key=key)))
+    cluster.turn(1, ClientOps(SessionId(9), (get(key=KEYS[0]),), ()))
+    cluster.deliver()
+    request_page(cluster, entries_of(DEFAULT, b"room"))
+    cluster.now += 1_000
+    cluster.deliver()
+    assert cluster.pages == []
+    cluster.advance(0.001 * PAGE_REST_TIMES)
+    [page] = cluster.pages
+    assert isinstance(page, ListResult)
+    assert len(page.listed) == SLICE_BUSY
+
+
+def test_under_client_load_slices_are_smaller() -> None:
+    def most(cluster: Cluster) -> int:
+        scan_page(cluster, EVERY)
+        requests = [request for _, _, request in cluster.sent if isinstance(request, SliceRequest)]
+        return max(request.limit for request in requests if not request.is_digest_only)
+
+    assert most(cores()) == SLICE_KEYS
+    cluster = cores()
+    cluster.turn(1, ClientOps(SessionId(9), (get(key=KEYS[0]),), ()))
+    cluster.deliver()
+    assert most(cluster) == SLICE_BUSY
+    [page] = cluster.pages
+    assert isinstance(page, ListResult)
+    assert PAGE_KEYS_BUSY <= len(page.listed) < PAGE_KEYS_BUSY + SLICE_BUSY
+
+
+def test_scan_asks_a_slow_replica_only_if_it_needs_that_replica() -> None:
+    cluster = cores(5)
+    for host in cluster.hosts.values():
+        host.node.coordinator.note_late(3, CONCLUSIVE)
+    assert len(scan_all(cluster, EVERY)) == 300
+    assert 3 not in {to for _, to, message in cluster.sent if isinstance(message, SliceRequest)}
+    cluster.stop(2)
+    assert len(scan_all(cluster, EVERY)) == 300
