@@ -52,6 +52,8 @@ class Application:
             cache, began = KvnodeCache(db.keyspace("cache")), time.monotonic()
             for number in range(round(seconds * REQUESTS_PER_S)):
                 time.sleep(max(0, began + number / REQUESTS_PER_S - time.monotonic()))
+                if is_soak() and time.monotonic() > began + seconds:
+                    return  # A slow machine serves fewer requests, and the outage keeps its length.
                 request = next(trace)
                 (self._read if request.action == "read" else self._change)(cache, request)
                 self.served[request.kind.name] += 1
