@@ -65,8 +65,8 @@ def pieces(event: Event) -> list[Event]:
             ones += [PeerReplies(sender, forwards=(result,)) for result in forwards]
         case BackgroundRequests(sender, requests):
             ones = [BackgroundRequests(sender, (request,)) for request in requests]
-        case Resume(number, keys, with_traces):
-            ones = [Resume(number, (key,), with_traces) for key in keys]
+        case Resume():
+            ones = [_part(event, at, at + 1) for at in range(len(event.keys))]
         case _:
             return [event]
     # Return an event with a single operation unchanged, because callers recognize waiting events by
@@ -77,4 +77,8 @@ def pieces(event: Event) -> list[Event]:
 def _beginning(event: Resume, waits: Callable[[Event], bool]) -> Resume | None:
     """Return the event with its keys before the first that must wait, or None without any."""
     ready = next(at for at, one in enumerate(pieces(event)) if waits(one))
-    return replace(event, keys=event.keys[:ready]) if ready else None
+    return _part(event, 0, ready) if ready else None
+
+
+def _part(event: Resume, start: int, end: int) -> Resume:
+    return replace(event, keys=event.keys[start:end], incoming=event.incoming[start:end])

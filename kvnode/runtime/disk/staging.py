@@ -18,9 +18,14 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 
 from kvnode.core.base.batch import Family
-from kvnode.core.keys import StorageKey
-from kvnode.core.messages.background import BackgroundResponses, KeysResponse
-from kvnode.core.messages.events import ClientOps, ClientWrite, Event, PeerRequests, ReplicaWrite
+from kvnode.core.messages.events import (
+    ClientOps,
+    ClientWrite,
+    Event,
+    PeerRequests,
+    ReplicaWrite,
+    Resume,
+)
 from kvnode.core.replica.hints import hint_key
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
@@ -52,8 +57,8 @@ def has_large(events: Sequence[Event]) -> bool:
         elif isinstance(event, PeerRequests):
             values += map(_RECORD, event.writes)
             values += map(_VALUE, event.forwards)
-        elif isinstance(event, BackgroundResponses):
-            values += [record for _, record in _copies(event)]
+        elif isinstance(event, Resume):
+            values += event.incoming
     return bool(values) and max(map(len, values)) >= STAGED_FROM
 
 
@@ -70,9 +75,13 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
     elif isinstance(event, PeerRequests):
         puts = event.forwards
         ends = [_end_of(write) for write in event.writes if len(write.record) >= STAGED_FROM]
-    elif isinstance(event, BackgroundResponses):
-        copies = (each for each in _copies(event) if len(each[1]) >= STAGED_FROM)
-        ends = [(Family.RECORDS, key, _payload(record)) for key, record in copies]
+    elif isinstance(event, Resume):
+        copies = zip(event.keys, event.incoming, strict=False)
+        ends = [
+            (Family.RECORDS, key, _payload(data))
+            for key, data in copies
+            if len(data) >= STAGED_FROM
+        ]
     for put in puts:
         is_owned = put.key in needs.records
         if type(put.operation) is not Conditional:
@@ -81,18 +90,6 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
         elif is_owned:  # A conditional write never becomes a hint.
             ends.append((Family.RECORDS, put.key, put.operation.request.value))
     return [end for end in ends if len(end[2]) >= STAGED_FROM]
-
-
-def _copies(event: BackgroundResponses) -> list[tuple[StorageKey, bytes]]:
-    """Return the records in the responses of a partition transfer."""
-    slices = (
-        response
-        for response in event.responses
-        if isinstance(response, KeysResponse) and response.records
-    )
-    return [
-        pair for response in slices for pair in zip(response.keys, response.records, strict=False)
-    ]
 
 
 def _end_of(write: ReplicaWrite) -> End:

@@ -9,17 +9,18 @@ import pytest
 
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
-from kvnode.core.messages.background import BackgroundResponses, KeysResponse, RootsResponse
 from kvnode.core.messages.events import (
     ClientOps,
     Event,
     PeerRequests,
     PeerUp,
     ReplicaWrite,
+    Resume,
     SessionId,
 )
 from kvnode.core.replica.hints import Hint, encode_hint, hint_key
 from kvnode.core.replica.replica import Replica
+from kvnode.core.turns.event_split import split
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
@@ -70,9 +71,7 @@ def test_staged_bytes_are_the_tail_of_the_stored_record() -> None:
         ClientOps(SESSION, (), ()),
         ClientOps(SESSION, (), [put(value=LARGE[1:])]),
         PeerRequests(1, writes=[sent(b"v")]),
-        BackgroundResponses(
-            1, [KeysResponse(1, True, (KEY,), (), True, b"", (sent(b"v").record,))]
-        ),
+        Resume(1, [KEY], incoming=[sent(b"v").record]),
     ],
 )
 def test_small_values_are_not_staged(event: Event) -> None:
@@ -96,10 +95,11 @@ def test_value_for_an_unreachable_replica_is_staged_as_its_hint() -> None:
 
 def test_large_records_of_a_partition_transfer_are_staged() -> None:
     small = encode_key("default", b"small")
-    response = KeysResponse(
-        1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record)
+    event = Resume(1, [small, KEY], incoming=[sent(b"v").record, sent().record])
+    assert split([event], lambda one: has_large([one])) == (
+        [Resume(1, [small], incoming=event.incoming[:1])],
+        [],
     )
-    event = BackgroundResponses(1, [RootsResponse(2, ()), response])
     assert has_large([event])
     ((family, key, end),) = ends_of(event, PrefetchKeys([small, KEY], [], []))
     assert (family, key) == (Family.RECORDS, KEY)
