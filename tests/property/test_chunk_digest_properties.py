@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.core.base.local_store import Page
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.replica import chunk_digests
 from kvnode.core.replica.chunk_digests import ChunkDigests, differing
@@ -31,34 +32,26 @@ def state(key: StorageKey, at: int) -> int:
 
 
 changes = st.tuples(st.sampled_from([*KEYS, OUTSIDE]), st.integers(0, 9))  # 0 removes the record
-steps = st.lists(changes | st.sampled_from(["ask", "read", "take"]), max_size=120)
+steps = st.lists(changes | st.just("scan"), max_size=120)
 
 
 class Store:
-    """Records, the chunk digests of one collection, and the slice that is in flight."""
+    """Records, as their fingerprints, and the chunk digests of one collection."""
 
     def __init__(self) -> None:
         self.records: Records = {}
         self.sums = ChunkDigests()
-        self.requested: tuple[bytes, bytes] | None = None
-        self.slice: Records | None = None
 
     def do(self, step: str | tuple[StorageKey, int]) -> None:
         match step:
-            case "ask" if self.requested is None:
-                if self.sums.digests(COLLECTION) is None or self.sums.are_wanted:
-                    self.requested = self.sums.next().next_range()
-            case "read" if self.requested is not None and self.slice is None:
-                start, end = self.requested
-                found = sorted(key for key in self.records if start <= key < end)
-                self.slice = {key: self.records[key] for key in found[:SLICE]}
-            case "take" if self.slice is not None:
+            case "scan" if self.sums.digests(COLLECTION) is None or self.sums.are_wanted:
                 growing = self.sums.next()
-                is_last = len(self.slice) < SLICE
-                growing.on_slice(self.slice, covered=None if is_last else list(self.slice)[-1])
-                if is_last:
+                found = sorted(key for key in self.records if growing.at <= key < growing.end)
+                pairs = [(key, self.records[key]) for key in found[:SLICE]]
+                with patch.object(chunk_digests, "fingerprint_of_any", lambda _, value: value):
+                    growing.add_page(Page(pairs, is_last=len(pairs) < SLICE))
+                if growing.is_known:
                     self.sums.finish()
-                self.requested = self.slice = None
             case (key, at):
                 before, after = self.records.pop(key, 0), state(key, at)
                 if after:
@@ -67,9 +60,8 @@ class Store:
                     self.sums.on_change(key, before, after)
 
     def finish(self) -> None:
-        while self.requested is not None or self.sums.digests(COLLECTION) is None:
-            for step in ("ask", "read", "take"):
-                self.do(step)
+        while self.sums.growing is not None or self.sums.digests(COLLECTION) is None:
+            self.do("scan")
 
 
 @given(steps, steps)

@@ -21,7 +21,7 @@ from kvnode.core.jobs.antientropy import (
     streaming,
     tree_rebuild,
 )
-from kvnode.core.jobs.integrity import recovery as damage_recovery
+from kvnode.core.jobs.integrity import damaged as damage_recovery
 from kvnode.core.jobs.integrity import scrub
 from kvnode.core.jobs.reaping import reaper
 from kvnode.core.keys import encode_key
@@ -258,7 +258,7 @@ def test_hash_trees_are_reloaded_from_a_wrapped_ring_and_rebuilt_in_slices(tmp_p
 
 
 def test_the_scrub_repairs_more_damaged_records_than_a_node_remembers(tmp_path: Path) -> None:
-    remembered = 2 * damage_recovery._WINDOW
+    remembered = 2 * damage_recovery._RECOVERY_WINDOW
     lowered = {
         "kvnode.core.constants.DAMAGED_KEYS_MAX": remembered,
         "kvnode.core.jobs.integrity.scrub.FIRST_US": 100_000,
