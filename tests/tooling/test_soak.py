@@ -144,7 +144,7 @@ def test_branch_coverage_is_summed_per_component() -> None:
     (line,) = [line for line in lines if "of write:" in line]
     assert (
         line == "branches of write: 198 of 200, 99.0 %; "
-        "not taken: core/quorum/write_coordinator 7->9 8->-1"
+        "not taken: core/requests/quorum/write_coordinator 7->9 8->-1"
     )
     assert not is_good  # The report has no data for the other components.
 

@@ -94,7 +94,7 @@ def test_checker_accepts_the_votes_of_a_touched_version_after_many_other_attempt
 def test_checker_detects_two_concurrent_touches_that_both_survive() -> None:
     """After the shorter TTL has passed, the value would be both expired and live."""
     both_stay = Mutant("", "", lambda: everywhere(keep_latest_touch, lambda kept, held: {}), "")
-    world = Cluster(2, nodes=5, keyspaces=[Keyspace(name="default", sloppy=False)])
+    world = Cluster(4, nodes=5, keyspaces=[Keyspace(name="default", sloppy=False)])
     ada, bob = Client(world, 1), Client(world, 2)
     keys = [b"k%d" % number for number in range(8)]
     for key in keys:

@@ -364,9 +364,7 @@ async def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exch
         async with cluster.node(1):
             pass
         (tmp_path / "n1").rename(tmp_path / "lost")
-        monkeypatch.setattr(
-            ExchangeSchedule, "_request_roots", lambda _, __, peer: peer.left.clear()
-        )
+        monkeypatch.setattr(ExchangeSchedule, "_next_roots", lambda _, __, peer: peer.left.clear())
         async with cluster.node(1) as node:
             replica = node.server.node.replica
             replica.mark_unproven(replica.proofs.owned())

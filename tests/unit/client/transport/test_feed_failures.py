@@ -24,7 +24,7 @@ def test_a_cause_is_named_once_and_a_retry_that_times_out_does_not_hide_it(monke
         monitor=SimpleNamespace(),
         cluster_id=b"",
         topology=SimpleNamespace(epoch=1, members=()),
-        feeds=SimpleNamespace(stream_to=lambda _: SimpleNamespace(fetch=fetch)),
+        feeds=SimpleNamespace(stream_to=lambda _: SimpleNamespace(call=fetch)),
     )
     monkeypatch.setattr(feed_pages, "addresses_for", lambda *_: ["n2", "n1"])
     with pytest.raises(Unavailable, match=r"feed: n4 is down \(tried at n1, n2\)$"):
