@@ -131,6 +131,13 @@ def test_parts_that_were_written_behind_the_scan_are_fetched(folder, capsys):
     assert versions[outdated].timestamp > 7
     assert capsys.readouterr().err == ""
 
-    save(folder, Source(scan))
+    save(folder, Source(scan, values={b"film": manifest.encoded()}))
 
     assert "are missing in the cluster" in capsys.readouterr().err
+
+    # A cache has replaced the value and removed its parts, so the backup records a delete.
+    space = save(folder, Source(scan, values={b"film": b"newer"}))
+
+    *_, last = keys_of(folder.read(*space.segments))
+    assert (last.key, saved_versions(last.versions)[0].is_deleted) == (b"film", True)
+    assert capsys.readouterr().err == ""
