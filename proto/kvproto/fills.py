@@ -1,7 +1,7 @@
 """The write id of a fill, which is the put with which `get_or_set` stores a computed value.
 
 A fill must lose to every write that was made since its miss, whatever the clocks say. It is a put
-with the context of the miss, so it replaces none of them. Its write id tells the nodes to drop it
+with the context of the miss, so it replaces none of them. Its write id makes the nodes drop it
 where it meets one (kvnode.core.versions.fills):
 
     4 mark | 4 random bytes | u64 floor (big-endian)

@@ -181,7 +181,7 @@ def check_queues(incarnation: Node, *, nodes: int, seed: int) -> None:
         ("operations", incarnation.coordinator.in_flight, limits.operations_in_flight),
         ("bytes of hints", in_hints, limits.hint_bytes),
         ("hints under way", incarnation.handoff.in_flight, limits.hint_window * nodes),
-        ("keys that are mended", upkeep.schedule.repairer.window.admitted, limits.exchange_window),
+        ("keys under repair", upkeep.schedule.repairer.window.admitted, limits.exchange_window),
         ("conflicts that are settled", upkeep.settler.in_flight, limits.settle_window),
         ("conflicts watched", len(upkeep.settler._agreed), SETTLING_KEYS_MAX),
         ("own writes", len(incarnation.fallback._last_own), OWN_WRITES_MAX),

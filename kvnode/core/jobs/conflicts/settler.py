@@ -190,7 +190,7 @@ class Settler(Service):
         agreed = self._agreed.get(key)
         if not all(map(self._is_healthy, owners)):
             if agreed is not None and agreed.time_ms:
-                # The wait begins anew, but the retry must not log the losers under another time.
+                # The wait restarts, but the retry must not log the losers under another time.
                 self._agreed[key] = agreed._replace(since=self.now, walk=self.walks)
             return False
         if agreed is None:
