@@ -16,7 +16,8 @@
 - 1-hint-kept: a hint is deleted only when its replica has it durably, or w replicas if it is old.
 - 10-former-owners-keep: a former replica keeps its data until w replicas have it.
 - 2-reaped-with-proof: a tombstone or expired value is reaped only when every replica's node clock
-  covers its context. An expelled replica is left out.
+  covers its context. A replica is left out only if the agreed topology of the node's epoch expels
+  it.
 - 5-votes-are-facts: a replica votes only for versions that came directly from a coordinator, and
   votes are never lost.
 - 6-not-applied-unseen: a write reported as not applied is stored nowhere.
@@ -565,10 +566,16 @@ class Steps:
                 self._fail("2-reaped-with-proof", key, f"{message} {brief_context(old.context)}")
 
     def _active_holders(self, key: StorageKey, node: NodeNumber) -> Sequence[NodeNumber]:
-        """Return a key's replicas, without those that a node knows to be expelled."""
+        """Return a key's replicas, without those that are expelled in a node's epoch.
+
+        The node's own copy of the topology does not count as evidence of an expulsion.
+        """
         holders = self._cluster.holders(key, node)
         incarnation = self._cluster.hosts[node].incarnation
-        expelled = () if incarnation is None else incarnation.topology.expelled
+        if incarnation is None:
+            return holders
+        agreed = self._cluster.epochs.get(incarnation.topology.epoch, self._cluster.born)
+        expelled = {member.number for member in agreed.members if member.is_expelled}
         return [each for each in holders if each not in expelled] or holders
 
     def _is_absence(self, version: Version) -> bool:

@@ -54,7 +54,7 @@ def _play(script, seed):
     stage.until(lambda: not stage.world.topology.expelled)
     healing.end_well(stage.world, ())
     # The checker alone would excuse a value that was written with w = 1.
-    if (value := stage.client(*stage.nodes).get(KEY, r=3).value) is not None:
+    if (value := stage.client(*stage.nodes).get(KEY, r=stage.world.keyspace.n).value) is not None:
         stage.world.fail(NAME, f"{value!r} has returned", name="2-deleted-stays-deleted")
 
 
@@ -148,4 +148,14 @@ def two_of_five_nodes_are_cut_off_with_a_client(seed):
     stage.run(12)
     stage.reconnect()
     stage.read_through(c)
+    return stage
+
+
+@finds("a node expels a replica without agreement")
+def one_of_two_nodes_deletes_while_the_other_is_cut_off(seed):
+    stage = CacheStage(seed, nodes=2, keyspace=replace(STRICT, n=2, r=1, w=1))
+    a, b = stage.nodes
+    stage.separate([b])
+    assert stage.client(a).delete(KEY).outcome == OK
+    stage.run(12)
     return stage
