@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import kvclient
 from tests.model.calls import is_transient
 from tests.model.reference.failure import Failure
+from tests.model.subscribers import KEY_PREFIX, check_notifications
 
 if TYPE_CHECKING:
     from tests.model.world import World
@@ -61,6 +62,7 @@ class Cache:
         def excess() -> str:
             nonlocal found
             found = dict(self._space("admin").items())
+            found = {key: value for key, value in found.items() if not key.startswith(KEY_PREFIX)}
             self._check(found.items())
             size = len(found) * _VALUE_BYTES
             return f"it has {size:,} bytes" if size > most else ""
@@ -70,6 +72,7 @@ class Cache:
             raise Failure("wrong eviction", f"all {len(self._latest)} cached keys are gone")
         world.notes["cached keys compared"] += len(found)
         world.notes["cached keys evicted"] += len(self._latest) - len(found)
+        check_notifications(world, KEYSPACE)
 
     def _use_a_hash(self) -> None:
         """Write a hash in several steps during evictions. It must be whole or absent."""

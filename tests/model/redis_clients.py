@@ -44,6 +44,10 @@ class RedisClients:
 
         return SimpleNamespace(keyspace=keyspace)
 
+    def connect(self, node: str) -> RespClient:
+        """Return a new connection, which the caller must close."""
+        return RespClient(self._cluster.node(node).address, tls=self._tls)
+
     def session(self, _: str) -> None:
         """A Redis connection is not a session."""
 
@@ -58,7 +62,7 @@ class RedisClients:
         """Choose the keyspace. This also finds out whether the node has restarted meanwhile."""
         try:
             if node not in self._open:
-                self._open[node] = RespClient(self._cluster.node(node).address, tls=self._tls)
+                self._open[node] = self.connect(node)
             reply = self._open[node]("SELECT", 0 if keyspace == "default" else keyspace)
         except OSError as error:
             self._disconnect(node)

@@ -99,6 +99,7 @@ def test_feeds_and_eviction_agree_with_the_model_through_faults_and_a_join(tmp_p
     assert result.notes["cached keys compared"] > 0
     assert result.notes["cached keys evicted"] > 0
     assert result.notes["cached hashes compared"] > 0
+    assert result.notes["notifications compared"] > 0
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import kvclient
 from tests.model.cache import KEYSPACE, MAX_BYTES, Cache
 from tests.model.steps.base import Step, step
 from tests.model.steps.keyspaces import change_topology, wait_until_known
+from tests.model.subscribers import FLAGS
 
 
 @step()
@@ -18,7 +19,14 @@ class UseCache(Step):
     def run(self, world):
         def create(db):
             level = {"consistency": "local", "resolve": "newest"} if world.layout.remote else {}
-            db.create_keyspace(KEYSPACE, sloppy=False, max_bytes=MAX_BYTES, evict="lru", **level)
+            db.create_keyspace(
+                KEYSPACE,
+                sloppy=False,
+                max_bytes=MAX_BYTES,
+                evict="lru",
+                notify_keyspace_events=FLAGS,
+                **level,
+            )
 
         if world.is_this_version and world.cache is None:
             change_topology(world, "admin", create, kvclient.InvalidRequest)
