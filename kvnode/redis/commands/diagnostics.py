@@ -1,4 +1,4 @@
-"""MEMORY USAGE and SLOWLOG, with which tools find large keys and slow commands."""
+"""MEMORY USAGE, SLOWLOG and LATENCY, with which tools find large keys and slow commands."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _OWN_LOG = "Each node has its own log. With users, it needs the admin right."
 
 @command(
     "MEMORY USAGE", -3, keys=Keys(2, 2, 1), roles=READS, order=Order.READ,
-    availability=Availability.READ,
+    availability=Availability.READ, is_metadata=True,
     differences="It estimates the bytes of names and values on one replica's disk, without "
     f"versions, indexes or compression. It samples at most {SAMPLES_MAX} members.",
 )  # fmt: skip
@@ -105,3 +105,14 @@ def slowlog_reset(session: Session, _: list[bytes]) -> Reply:
     """Empty the slow log."""
     session.host.slow_log.entries.clear()
     return OK
+
+
+@command(
+    "LATENCY LATEST", 2, check=_require_admin,
+    differences="The reply is always empty, as in Redis while its latency monitor is off. With "
+    "users, it needs the admin right.",
+)  # fmt: skip
+def latency_latest(_: Session, __: list[bytes]) -> Reply:
+    """Return the latest latency spikes."""
+    # redis_exporter sends this with every scrape, so a refusal would show as a steady error rate.
+    return []

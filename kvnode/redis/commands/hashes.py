@@ -206,19 +206,19 @@ def hmget(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return (yield from _values(session, arguments))
 
 
-@read_command("HEXISTS", 3)
+@read_command("HEXISTS", 3, is_metadata=True)
 def hexists(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return whether a hash has a field."""
     return (yield from _values(session, arguments))[0] is not None
 
 
-@read_command("HSTRLEN", 3)
+@read_command("HSTRLEN", 3, is_metadata=True)
 def hstrlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the length of the value of a field of a hash."""
     return len((yield from _values(session, arguments))[0] or b"")
 
 
-@read_command("HLEN", 2, SIZE_COST)
+@read_command("HLEN", 2, SIZE_COST, is_metadata=True)
 def hlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of fields of a hash."""
     key = TypedKey(session, arguments[1], KeyType.HASH)

@@ -120,6 +120,7 @@ def get_keys_and_flags(session: Session, arguments: list[bytes]) -> Reply:
 @command("CLUSTER HELP", 2)
 @command("COMMAND HELP", 2)
 @command("CONFIG HELP", 2)
+@command("LATENCY HELP", 2)
 @command("MEMORY HELP", 2)
 @command("PUBSUB HELP", 2)
 @command("SCRIPT HELP", 2)
@@ -223,7 +224,7 @@ def _key_flags(each: Command, roles: Roles) -> Members:
     if _group(_name(each)) == "pubsub":
         return _statuses(["not_key"])
     if Role.WRITE not in roles:
-        return _statuses(["RO", "access"])
+        return _statuses(["RO"] if each.is_metadata else ["RO", "access"])
     return _statuses(["RW", "access", "update"] if Role.READ in roles else ["RW", "update"])
 
 

@@ -70,6 +70,7 @@ def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "TOUCH", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
+    is_metadata=True,
 )  # fmt: skip
 def touch(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Mark keys as recently used, and return how many of them exist."""
@@ -77,7 +78,10 @@ def touch(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return sum([key in found for key in arguments[1:]])
 
 
-@command("EXISTS", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ)
+@command(
+    "EXISTS", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
+    is_metadata=True,
+)  # fmt: skip
 def exists(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return how many of the given keys exist."""
     found = yield from find_keys(session, distinct(arguments[1:]))
@@ -86,7 +90,7 @@ def exists(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "TYPE", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences="Redis commands do not see kvnode's collections.",
+    is_metadata=True, differences="Redis commands do not see kvnode's collections.",
 )  # fmt: skip
 def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the type of a key's value."""

@@ -133,7 +133,7 @@ def _require_storable(session: Session, items: Sequence[bytes]) -> None:
 
 
 @_read(
-    "LLEN", 2,
+    "LLEN", 2, is_metadata=True,
     differences="After a node failure or a partition, the length can be out of date until the "
     "next pass over the list.",
 )  # fmt: skip

@@ -192,7 +192,7 @@ def smembers(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return Members([member.value for member in in_order_of_writing(found)])
 
 
-@read_command("SCARD", 2, SIZE_COST)
+@read_command("SCARD", 2, SIZE_COST, is_metadata=True)
 def scard(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of members of a set."""
     key = TypedKey(session, arguments[1], KeyType.SET)
@@ -200,7 +200,7 @@ def scard(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return (yield from count_members(key, _ALL))
 
 
-@read_command("SISMEMBER", 3)
+@read_command("SISMEMBER", 3, is_metadata=True)
 def sismember(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return whether a set has a member."""
     key = TypedKey(session, arguments[1], KeyType.SET)

@@ -106,7 +106,7 @@ def xdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "XLEN", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences=SIZE_COST,
+    is_metadata=True, differences=SIZE_COST,
 )  # fmt: skip
 def xlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of entries of a stream."""

@@ -120,7 +120,10 @@ def mget(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return values
 
 
-@command("STRLEN", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ)
+@command(
+    "STRLEN", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
+    is_metadata=True,
+)  # fmt: skip
 def strlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the length of a key's value."""
     key = checked(arguments[1])
@@ -365,7 +368,7 @@ def getdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "APPEND", 3, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    "APPEND", 3, keys=ONE_KEY, roles=WRITES, availability=Availability.MAJORITY,
     differences=_LARGE,
 )  # fmt: skip
 def append(session: Session, arguments: list[bytes]) -> Steps[Reply]:
@@ -374,7 +377,7 @@ def append(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "SETRANGE", 4, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    "SETRANGE", 4, keys=ONE_KEY, roles=WRITES, availability=Availability.MAJORITY,
     differences=_LARGE,
 )  # fmt: skip
 def setrange(session: Session, arguments: list[bytes]) -> Steps[Reply]:
@@ -383,7 +386,7 @@ def setrange(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if offset < 0:
         raise CommandError("offset is out of range")
     if not arguments[3]:
-        return strlen(session, arguments)
+        return for_writer(session, [key], strlen(session, arguments))
     return _splice(session, key, arguments[3], lambda _: offset)
 
 
@@ -416,5 +419,5 @@ def _splice(
         new = b"".join((old[:start].ljust(start, b"\0"), data, old[end:]))
         return (yield from store(session, key, new, keeps_ttl=True))
 
-    yield from rewrite(session, Target(key), plan)
+    yield from for_writer(session, [key], rewrite(session, Target(key), plan))
     return length

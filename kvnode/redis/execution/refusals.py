@@ -73,7 +73,8 @@ REFUSED: Final[dict[str, str]] = {
     ),
     "kvnode answers every command, because any write can fail": "CLIENT|REPLY",
     "kvnode reports its activity through its metrics, traces and web UI": (
-        "CONFIG|RESETSTAT LATENCY MONITOR"
+        "CONFIG|RESETSTAT MONITOR "
+        + _subcommands("LATENCY", "DOCTOR GRAPH HISTOGRAM HISTORY RESET")
     ),
     "it concerns Redis's internals, which kvnode does not have": (
         "DEBUG LOLWUT OBJECT PFDEBUG PFSELFTEST "

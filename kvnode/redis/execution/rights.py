@@ -109,7 +109,8 @@ def require_rights(
     for keyspace, keys, roles in key_uses(session, command, arguments):
         for role in roles:
             for key in keys:
-                require_role(user, role, keyspace, key)
+                if not (command.is_metadata and user.may(Role.WRITE, keyspace, key)):
+                    require_role(user, role, keyspace, key)
     if command.check is not None:
         command.check(session, arguments)
     if in_advance and (name := named_keyspace(command, arguments)) is not None:

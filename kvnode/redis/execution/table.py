@@ -8,13 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, Flag, auto
-from typing import Final, NamedTuple, TypeVar
+from functools import wraps
+from typing import Final, NamedTuple, TypeVar, cast
 
 from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.arguments import integer_or_none
 from kvnode.redis.protocol.replies import Reply
 from kvnode.redis.state.session import Session
+from kvnode.redis.values.access import for_writer
 
 Handler = Callable[[Session, list[bytes]], Reply | Steps[Reply]]
 """Gets all arguments, beginning with the command's name. It may be a generator function."""
@@ -148,6 +150,8 @@ class Command:
     key_roles: KeyRoles
     roles: Roles
     """The roles that the caller always needs for at least one key."""
+    is_metadata: bool
+    """Whether a read returns only existence, a type or a size, so that either role is enough."""
     reads_if: Callable[[list[bytes]], bool] | None
     """Returns whether the options of a write need the read role too. It must not raise."""
     database: Callable[[list[bytes]], bytes | None] | None
@@ -193,6 +197,7 @@ def command(
     keys: Keys = NO_KEYS,
     channels: Keys = NO_KEYS,
     roles: Roles | KeyRoles = (),
+    is_metadata: bool = False,
     reads_if: Callable[[list[bytes]], bool] | None = None,
     database: Callable[[list[bytes]], bytes | None] | None = None,
     check: Callable[[Session, list[bytes]], None] | None = None,
@@ -211,9 +216,10 @@ def command(
         table = SUBCOMMANDS.setdefault(first, {}) if second else COMMANDS
         assert (second or first) not in table, f"{name} is defined twice"
         table[second or first] = Command(
-            name=name, handler=handler, arity=arity, keys=keys, roles=any_roles, order=order,
+            name=name, handler=_also_for_writers(handler, keys) if is_metadata else handler,
+            arity=arity, keys=keys, roles=any_roles, order=order,
             key_roles=key_roles, reads_if=reads_if, database=database, check=check,
-            channels=channels,
+            channels=channels, is_metadata=is_metadata,
             members=members, allowed=allowed, availability=availability, differences=differences,
         )  # fmt: skip
         return handler
@@ -221,11 +227,24 @@ def command(
     return add
 
 
-def read_command(name: str, arity: int, differences: str = "") -> Callable[[HandlerT], HandlerT]:
+def _also_for_writers(handler: Handler, keys: Keys) -> Handler:
+    """Return a handler whose reads also succeed for a caller that may only write the keys."""
+
+    @wraps(handler)
+    def run(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+        reads = cast("Steps[Reply]", handler(session, arguments))
+        return for_writer(session, keys.of(arguments), reads)
+
+    return run
+
+
+def read_command(
+    name: str, arity: int, differences: str = "", *, is_metadata: bool = False
+) -> Callable[[HandlerT], HandlerT]:
     """Return the decorator for a command that only reads the key in its first argument."""
     return command(
         name, arity, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
-        differences=differences,
+        differences=differences, is_metadata=is_metadata,
     )  # fmt: skip
 
 

@@ -16,22 +16,23 @@ from contextlib import suppress
 from typing import Final
 
 from kvnode.core.messages.events import GetResult
+from kvnode.core.ring.rights import Role
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.types import sketch
 from kvnode.core.versions.types.sketch import SKETCH, ZEROS, SketchState, maximum, registers_in
 from kvnode.core.writes.join import Join
+from kvnode.redis.execution.rights import require_role
 from kvnode.redis.procedures.steps import Steps, execute, write_all
 from kvnode.redis.protocol.replies import WrongType
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.member_writes import after_write
 from kvnode.redis.values import hyperloglog
-from kvnode.redis.values.access import for_writer
 from kvnode.redis.values.headers import header_write
 from kvnode.redis.values.stored import content, decode, generation_of, length_of, read_range
 from kvnode.runtime.clients.requests import Write
 from kvproto.expiry import stored_expiry
-from kvproto.typed_keys import KeyType
+from kvproto.typed_keys import KeyType, type_in
 
 ALL_CHUNKS: Final = range(hyperloglog.REGISTERS // sketch.REGISTERS)
 _BEGINNING_BITS: Final = LOGICAL_BITS + 10
@@ -155,7 +156,11 @@ def _string_in(key: TypedKey) -> Steps[Chunks]:
 def _add_to_string(key: TypedKey, chunks: Chunks, *, converts: bool) -> Steps[bool]:
     """Turn a string into a typed key with the same expiry, if a register rises or `converts`."""
     generation = generation_of(key.session)
-    old = yield from for_writer(key.session, (key.key,), _string_in(key))
+    session, stored = key.session, key.own.value
+    if session.host.gate is not None and stored is not None and type_in(stored) is None:
+        # SETRANGE can give any string a valid header, and the reply would then depend on its bytes.
+        require_role(session.user(), Role.READ, session.keyspace, key.key)
+    old = yield from _string_in(key)
     if (new := union([old, chunks])) == old and not converts:
         return False
     key.stamp_after(key.header.least_stamp(key.now_ms))

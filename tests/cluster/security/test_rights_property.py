@@ -300,7 +300,7 @@ class Requests:
         item = self._rng.choice([x for x in self._world.items if "key" in x.name and not x.is_part])
         command = pb.Command(arguments=[b"EXISTS", item.key])
         request = pb.CommandsRequest(keyspace=item.keyspace, commands=[command])
-        return Call(request, self._model.reads(item))
+        return Call(request, self._model.reads(item) or self._model.writes(item))
 
     def _may_decide(self, item: Item, action: Action) -> bool | None:
         """Return whether the user may send a conditional call. A read is noted in `read`."""
@@ -543,6 +543,11 @@ REDIS_OPTIONS: dict[str, list[list[Any]]] = {
 REDIS_NAMES_A_CHANNEL = ("PUBLISH", "SPUBLISH", "SUBSCRIBE", "SSUBSCRIBE")
 
 
+def sufficient(command: Command, role: str) -> tuple[str, ...]:
+    """Return the roles of which any one meets a command's need for `role`."""
+    return ("read", "write") if command.is_metadata else (role,)
+
+
 class RedisUser:
     """Sends every Redis command as one user, while root has connections to the same node."""
 
@@ -611,7 +616,11 @@ class RedisUser:
         story, code = (arguments, model.rights, reply), getattr(reply, "code", "")
         assert command.roles, f"{command.name} has keys but needs no right"
         needs = zip(command.key_roles, chosen, strict=False)
-        if not all(model.may(role, i.keyspace, i.key) for roles, i in needs for role in roles):
+        if not all(
+            any(model.may(each, i.keyspace, i.key) for each in sufficient(command, role))
+            for roles, i in needs
+            for role in roles
+        ):
             assert code == "NOPERM", story
         elif all(model.has_all_of(each) for each in KEYSPACES):
             assert code != "NOPERM", story
@@ -776,7 +785,7 @@ class TypedUser:
         assert not [each for each in leaks if each not in b" ".join(keys)], story
         assert b"765432" not in shown or any(may("read", key=key) for key in keys), story
         needs = [(role, key) for at, key in enumerate(keys) for role in command.key_roles[at > 0]]
-        if not all(may(role, key=key) for role, key in needs):
+        if not all(any(may(x, key=key) for x in sufficient(command, role)) for role, key in needs):
             assert code == "NOPERM", story
         elif self._model.has_all_of(keyspace):
             assert code != "NOPERM", story

@@ -33,6 +33,13 @@ async def test_info_counts_few_keys_exactly_and_estimates_many(site):
     assert b"db0" not in await redis("INFO")
 
 
+async def test_a_scrape_by_redis_exporter_counts_no_error(site):
+    redis = site.connect()
+    scrape = ("CLIENT SETNAME exporter", "CONFIG GET *", "INFO ALL", "SLOWLOG LEN", "SLOWLOG GET 1")
+    assert (await redis.pipeline(*scrape, "LATENCY LATEST"))[-1] == []
+    assert b"total_error_replies:0\r\n" in await redis("INFO stats")
+
+
 async def test_lookups_count_as_hits_and_misses(site):
     redis = site.connect()
     await redis.pipeline(("SET", "a", ""), "GET a", "GET b", "MGET a b c", "EXISTS a a b")
@@ -71,7 +78,13 @@ def test_a_user_with_a_prefix_learns_nothing_about_other_keys():
     async def test(site):
         redis = site.connect(certificate("user", "ada"))
         assert await redis.pipeline("SET a:1 v", "INFO keyspace") == [b"OK", b"# Keyspace\r\n"]
-        for line in ("SLOWLOG GET", "SLOWLOG LEN", "SLOWLOG RESET", "MEMORY USAGE b"):
+        for line in (
+            "SLOWLOG GET",
+            "SLOWLOG LEN",
+            "SLOWLOG RESET",
+            "LATENCY LATEST",
+            "MEMORY USAGE b",
+        ):
             assert (await redis(line)).code == "NOPERM"
 
     rights = tuple(Right(role, "default", b"a:") for role in (Role.READ, Role.WRITE))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kvnode.redis.commands import catalog  # noqa: F401 (it fills the table)
 from kvnode.redis.execution.refusals import REFUSED
 from kvnode.redis.execution.table import COMMANDS, SUBCOMMANDS, all_commands
 

@@ -123,7 +123,7 @@ def zmscore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "ZCARD", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences=SIZE_COST,
+    is_metadata=True, differences=SIZE_COST,
 )  # fmt: skip
 def zcard(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of members of a sorted set."""
