@@ -1485,6 +1485,7 @@ class Gets(_message.Message):
     FLAGS_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    PEEKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Chosen by the client. Unique among its unanswered operations."""
@@ -1521,6 +1522,10 @@ class Gets(_message.Message):
     def consistency(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """local | global | each. Empty means the keyspace's level."""
 
+    @_builtins.property
+    def peeks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Not a column: the ids of the gets that do not count as a use of their key for eviction. Nodes up to 0.4.0 ignore it."""
+
     def __init__(
         self,
         *,
@@ -1534,10 +1539,11 @@ class Gets(_message.Message):
         flags: _abc.Iterable[_builtins.int] | None = ...,
         collection: _abc.Iterable[_builtins.bytes] | None = ...,
         consistency: _abc.Iterable[_builtins.str] | None = ...,
+        peeks: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "consistency", b"consistency", "context", b"context", "flags", b"flags", "id", b"id", "key", b"key", "keyspace", b"keyspace", "r", b"r", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "consistency", b"consistency", "context", b"context", "flags", b"flags", "id", b"id", "key", b"key", "keyspace", b"keyspace", "peeks", b"peeks", "r", b"r", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,6 +17,7 @@ from kvclient._calls.commands import Pipeline, request_of, seconds_of_pttl
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.responses import require_answer
 from kvclient._calls.validation import Key
+from kvclient._routing.kinds import PEEK
 from kvclient._routing.operation import Operation
 from kvclient.errors import KVError, WrongType
 from kvproto.expiry import stored_expiry
@@ -102,6 +103,7 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         operation = validation.get(
             self._name, key, r, consistency=consistency, explain=True, collection=self._collection
         )
+        operation.kind = PEEK
         await self._connection.finish(operation, timeout, self._session, as_stored=True)
         if isinstance(operation.error, WrongType):
             pipeline = Pipeline(request_of(self._name, [("PTTL", key)]), repeat_writes=True)

@@ -18,6 +18,7 @@ from kvclient._calls.connection import Connection
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.responses import require_answer
 from kvclient._calls.validation import Key
+from kvclient._routing.kinds import PEEK
 from kvclient._routing.operation import Operation
 from kvclient.errors import KVError, WrongType
 from kvproto.expiry import stored_expiry
@@ -103,6 +104,7 @@ class Expiry(KeyspaceView[Connection]):
         operation = validation.get(
             self._name, key, r, consistency=consistency, explain=True, collection=self._collection
         )
+        operation.kind = PEEK
         self._connection.finish(operation, timeout, self._session, as_stored=True)
         if isinstance(operation.error, WrongType):
             pipeline = Pipeline(request_of(self._name, [("PTTL", key)]), repeat_writes=True)

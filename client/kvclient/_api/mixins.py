@@ -16,6 +16,7 @@ from kvclient._calls.formats import Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.raw_keyspace import RawKeyspace
 from kvclient._calls.validation import Key, Value
+from kvclient._routing.kinds import PEEK
 
 
 class ItemAccess(KeyspaceView[Connection]):
@@ -43,6 +44,7 @@ class ItemAccess(KeyspaceView[Connection]):
         if not isinstance(key, str | bytes):
             return False
         operation = validation.get(self._name, key, None, collection=self._collection)
+        operation.kind = PEEK
         self._connection.finish(operation, None, self._session)
         return responses.is_found(operation)
 

@@ -57,6 +57,8 @@ def optional(kind: Kind) -> Kind:
 GET: Final = Kind("get", is_put=False, is_write=False, has_ttl=False, may_restamp=False)
 PUT: Final = Kind("put")
 DELETE: Final = Kind("delete", flag=pb.PUT_DELETE, has_ttl=False)
+PEEK: Final = replace(GET, name="peek")
+"""A get that does not count as a use of its key for eviction."""
 OPTIONAL_GET: Final = optional(GET)
 SESSIONLESS_GET: Final = replace(OPTIONAL_GET, name="sessionless get", follows_session=False)
 MERGEABLE_PUT: Final = replace(PUT, name="mergeable put", is_mergeable=True)

@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 
 from kvclient._base.key_names import Entry
 from kvclient._base.tracing import trace_frame
+from kvclient._routing.kinds import PEEK
 from kvclient._routing.operation import (
     GET_DIRECT,
     GET_EXPLAIN,
@@ -142,8 +143,11 @@ def encode_frame(
 
 def _get_columns(gets: list[Operation], now: float, connection: NodeConnection | None) -> Columns:
     ids, keys, contexts, watermarks, quorums, timeouts, flags = [], [], [], [], [], [], []
+    peeks = []
     deadline, timeout_ms = None, 0
     for get in gets:
+        if get.kind is PEEK:
+            peeks.append(get.id)
         if get.deadline != deadline:  # The operations of a batch share one deadline.
             deadline, timeout_ms = get.deadline, time_left_ms(get.deadline - now)
         ids.append(get.id)
@@ -164,6 +168,7 @@ def _get_columns(gets: list[Operation], now: float, connection: NodeConnection |
         "r": quorums if any(quorums) else None,
         "timeout_ms": timeouts,
         "flags": flags if any(flags) else None,
+        "peeks": peeks or None,
     }
 
 

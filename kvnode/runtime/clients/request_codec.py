@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial, reduce
 from operator import attrgetter, or_
 
+from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.keys import decode_key
 from kvnode.core.messages.events import (
     ClientDigest,
@@ -123,6 +124,7 @@ def decode_gets(
     last_timeout, deadline = -1, Instant(0)
     direct_epoch = epoch if epoch == validator.topology.epoch else 0
     rows = zip(*columns_of(columns, GETS), strict=True)
+    peeks = {*columns.peeks[:FRAME_OPERATIONS_MAX]}
     for op_id, key, space, context, watermark, r, timeout, flags, collection, level in rows:
         if timeout != last_timeout:
             last_timeout, deadline = timeout, validator.deadline(timeout)
@@ -136,6 +138,7 @@ def decode_gets(
                     op_id, spaces[space], key, collection, r, deadline, context, watermark,
                     flags & _EXPLAIN != 0, direct_epoch if flags & _DIRECT else 0,
                     validator.scope(spaces[space], level, region, r) if level or region else None,
+                    is_use=op_id not in peeks,
                 )
             )  # fmt: skip
         except InvalidOperation as exc:

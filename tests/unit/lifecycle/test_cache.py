@@ -13,6 +13,7 @@ from kvclient._calls.raw_keyspace import RawKeyspace
 from kvclient.bounds import KEY_BYTES
 from kvnode.cli.backup.settings import limit_lifted
 from kvnode.core.jobs.keyspace_cleanup import KeyspaceCleanup
+from kvnode.core.requests.quorum.usage import Usage
 from tests.unit.lifecycle.builders import Cluster
 from tests.unit.runtime.builders import until
 
@@ -190,3 +191,21 @@ async def test_overwrites_with_a_feed_never_fill_a_small_node_in_memory(tmp_path
             await db.put_many({f"{number:01000}": b"v" for number in range(20)})
             sizes.append(journal.size)
         assert 1 << 16 < max(sizes) < 1 << 18
+
+
+async def test_ttl_and_in_do_not_count_as_uses_of_a_key(tmp_path, monkeypatch):
+    used = []
+    monkeypatch.setattr(Usage, "on_use", lambda _, __, key, ___: used.append(key))
+
+    def use(address):
+        with kvclient.Client(address, timeout=60) as db:
+            for keys in (db, db.collection("c")):
+                keys.put("k", b"v", ttl=600)
+                used.clear()
+                assert keys.ttl("k") > 0 and "k" in keys and "k" in keys.as_text()
+                assert not used
+                assert keys.get("k") == b"v"
+                assert used
+
+    async with Cluster(tmp_path, 1, 'max_bytes = "1MB"\nevict = "lru"\n').node() as node:
+        await asyncio.to_thread(use, node.address)
