@@ -8,6 +8,9 @@ that check (kvproto.fills), and refuse it if the keyspace has been flushed.
 Nodes reap a record `max_skew_ms` after its timestamp at the earliest. Half of that time is allowed
 for a writer's slow clock, and the miss reads the key at least once within the other half.
 
+`delete_range` cannot find an absent key, so it first deletes its collection's range marker.
+A miss in a collection checks that marker as it checks the key, and once more after it has stored.
+
 A value that is not in the caller's format counts as absent, and its context lets the result
 replace it.
 
@@ -30,7 +33,7 @@ from kvclient._api.async_lease import AsyncLease
 from kvclient._api.background import AsyncRepeater
 from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Entry, Name
-from kvclient._base.ttl import Lifetime
+from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.computations import CacheKey, is_computing
@@ -80,6 +83,11 @@ def _lock_name(name: Name) -> Entry:
     digest = blake2b(repr((collection, key)).encode(), digest_size=CACHE_LOCK_DIGITS // 2)
     prefix = (collection or key)[: KEY_BYTES - len(CACHE_LOCK_SUFFIX) - CACHE_LOCK_DIGITS]
     return Entry(prefix + CACHE_LOCK_SUFFIX, digest.hexdigest().encode())
+
+
+def range_marker(collection: bytes) -> Entry:
+    """Return the entry whose delete invalidates all computations in a collection."""
+    return _lock_name(Entry(collection, b""))  # No key is empty, so no lock has this name.
 
 
 @contextmanager
@@ -184,7 +192,8 @@ class AsyncCacheMiss(Generic[T]):
         self._watcher: AsyncRepeater | None = None
         self.may_store = False
         """Whether the latest `read` has found the key absent, and no write has been seen since."""
-        self._context = b""
+        self._context = self._marker_context = b""
+        self._marker = None if isinstance(name, bytes) else range_marker(name.collection)
         self._floor = self._generation = 0
         self._checked_at = self._longest_gap_s = 0.0
         """When the latest read that found no write began, and how soon the next one must end."""
@@ -219,8 +228,8 @@ class AsyncCacheMiss(Generic[T]):
                 _warn("decode", error)
             return None
 
-    async def _get(self, timeout_s: float) -> Operation:
-        get = Operation(self._keyspace, self._name, GET)
+    async def _get(self, timeout_s: float, name: Name | None = None) -> Operation:
+        get = Operation(self._keyspace, name or self._name, GET)
         await self._connection.finish(get, timeout_s, self._session)
         responses.require_answer(get)
         return get
@@ -256,8 +265,13 @@ class AsyncCacheMiss(Generic[T]):
         """Whether this caller has taken the lock."""
         return self._lock is not None
 
-    def watch(self) -> None:
-        """Read the key now and then in the background, until `close`."""
+    async def watch(self) -> None:
+        """Note the range marker, and read the key now and then in the background, until `close`."""
+        if self.may_store and self._marker is not None:
+            self.may_store = False
+            with _optional("read"), self._budget.request() as timeout_s:
+                self._marker_context = (await self._get(timeout_s, self._marker)).seen
+                self.may_store = True
         if self.may_store:
             self._watcher = AsyncRepeater(self._watch_once, _CHECK_AFTER * self._longest_gap_s)
 
@@ -272,13 +286,21 @@ class AsyncCacheMiss(Generic[T]):
         began = _now()
         get = await self._get(timeout_s)
         # A key without any version has no timestamp. Its old tombstone may have been reaped.
-        if (get.timestamp or get.value is not None) and get.seen != self._context:
+        is_written = (get.timestamp or get.value is not None) and get.seen != self._context
+        if is_written or await self._is_range_deleted(timeout_s):
             self.may_store = False
         elif (gap_s := _now() - self._checked_at) >= self._longest_gap_s:
             self.may_store = False
             raise Timeout(f"the key was not read for {gap_s:.1f} s, so a delete may be unnoticed")
         self._checked_at = max(self._checked_at, began)
         return get
+
+    async def _is_range_deleted(self, timeout_s: float) -> bool:
+        """Return whether `delete_range` has begun in the key's collection since `watch`."""
+        if self._marker is None:
+            return False
+        get = await self._get(timeout_s, self._marker)
+        return bool(get.timestamp) and get.seen != self._marker_context
 
     async def store(self, result: T, ttl_ms: Lifetime) -> T:
         """Store a result unless the key has been written. Return the value for the caller."""
@@ -299,10 +321,21 @@ class AsyncCacheMiss(Generic[T]):
             if (found := self._decoded(get)) is not None:
                 return found[0]
             if value is not None and self.may_store:
-                await self._fill(validation.value_bytes(value), ttl_ms, timestamp)
+                fill = await self._fill(validation.value_bytes(value), ttl_ms, timestamp)
+                if self._marker is not None and fill.error is None:
+                    await self._retract_if_range_deleted(fill)
         return result
 
-    async def _fill(self, value: bytes, ttl_ms: Lifetime, timestamp: int) -> None:
+    async def _retract_if_range_deleted(self, fill: Operation) -> None:
+        """Remove a stored result that the scan of a concurrent `delete_range` may have missed."""
+        with self._budget.request() as timeout_s:
+            is_deleted = await self._is_range_deleted(timeout_s)
+        if is_deleted:
+            # Unlike a delete, an expired fill loses to every put that was made since the miss.
+            self._context = fill.seen
+            await self._fill(b"", ExpiresAt(1), fill.timestamp + 1)
+
+    async def _fill(self, value: bytes, ttl_ms: Lifetime, timestamp: int) -> Operation:
         fill = Operation(
             self._keyspace, self._name, FILL, value=value, context=self._context, ttl_ms=ttl_ms
         )
@@ -312,6 +345,7 @@ class AsyncCacheMiss(Generic[T]):
             await self._connection.finish(fill, timeout_s, self._session)
             if INVALIDATED not in str(fill.error):
                 responses.require_answer(fill)
+        return fill
 
     async def close(self) -> None:
         """Stop watching the key, and release the lock."""

@@ -121,7 +121,7 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
                     break
             if found is not None:
                 return found[0]
-            miss.watch()
+            await miss.watch()
             with computing(miss.cache_key):
                 result = await async_result_of(compute)
             return await miss.store(result, ttl_ms)

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from kvclient._api.cache_miss import range_marker
 from kvclient._api.claims import Claims
 from kvclient._api.typed import TypedKeys
-from kvclient._calls import validation
+from kvclient._calls import responses, validation
 from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient._calls.connection import Connection
 from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
@@ -203,7 +204,8 @@ class Collection(Claims):
         """Delete the keys of a range, by scanning it and deleting them in batches of 1,000.
 
         This is not atomic. A key that is written meanwhile may remain. After an error the keys that
-        were deleted stay deleted; call it again to delete the rest.
+        were deleted stay deleted; call it again to delete the rest. No result that `get_or_set` is
+        computing for this collection is stored.
 
         Args:
             start: The first key, inclusive. None means no bound.
@@ -218,11 +220,17 @@ class Collection(Claims):
 
         Raises:
             PartialFailure: Some deletes failed. `results` covers only the last batch.
-            KVError: An argument is invalid, or a page could not be read.
+            KVError: An argument is invalid, or another request failed.
         """
         validation.consistency_level(consistency, w)
         deleted = 0
         listing = self.keys(start, end, prefix=prefix, consistency=consistency, timeout=timeout)
+        marker = range_marker(self._collection)
+        invalidation = validation.delete(
+            self._name, marker.key, w, consistency=consistency, collection=marker.collection
+        )
+        self._connection.finish(invalidation, timeout, self._session)
+        responses.require_answer(invalidation)
         while keys := _next_batch(listing):
             deleted += len(self.delete_many(keys, w=w, consistency=consistency, timeout=timeout))
         return deleted

@@ -13,6 +13,7 @@ import pytest
 import redis
 
 from kvclient import AsyncClient, ExpiresAt
+from kvclient._api.cache_miss import CacheMiss
 from kvclient.testing import Cluster
 from tests.support.processes.nodes import environment, until, wait_for_topology
 
@@ -132,6 +133,36 @@ def test_siblings_and_collections_keep_only_the_invalidation(trio):
         theirs.delete("k")
         assert mine.get_or_set("k", lambda: b"fresh") == theirs.get("k") == b"fresh"
         assert 500 < theirs.ttl("k") <= 601
+
+
+def test_a_range_delete_during_the_computation_stands(trio):
+    with trio.client(timeout=60) as db, trio.client(timeout=60) as other:
+        mine, theirs = db.collection("ranged"), other.collection("ranged")
+        for _ in range(2):  # The second miss begins with the tombstone of the first range delete.
+            assert mine.get_or_set("k", lambda: b"%d" % theirs.delete_range(prefix="k")) == b"0"
+            assert theirs.get("k") is None
+        mine.get_or_set("k", lambda: b"%d" % other.collection("unrelated").delete_range())
+        assert theirs.get("k") == b"0"
+
+
+@pytest.mark.parametrize("later_put", [None, b"new"])
+def test_a_result_that_a_range_delete_has_just_missed_is_removed(trio, later_put, monkeypatch):
+    real_fill = CacheMiss._fill
+
+    def fill(miss, value, *rest):
+        if value == b"stale":
+            theirs.delete_range()
+        elif later_put:
+            theirs.put("k", later_put)
+        return real_fill(miss, value, *rest)
+
+    with trio.client(timeout=60) as db, trio.client(timeout=60) as other:
+        mine, theirs = (each.collection(f"raced {later_put!r}") for each in (db, other))
+        with monkeypatch.context() as patch:
+            patch.setattr(CacheMiss, "_fill", fill)
+            assert mine.get_or_set("k", lambda: b"stale") == b"stale"
+        assert theirs.get("k") == later_put
+        assert mine.get_or_set("k", lambda: b"fresh") == theirs.get("k") == (later_put or b"fresh")
 
 
 def test_a_value_that_cannot_be_stored_is_still_returned(trio):
