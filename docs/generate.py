@@ -116,7 +116,8 @@ def signature(name: str, function: Callable[..., object]) -> str:
             words.append("*")
         stars = "*" if each.kind is each.VAR_POSITIONAL else ""
         stars = "**" if each.kind is each.VAR_KEYWORD else stars
-        is_plain = each.default is None or type(each.default) in (bool, bytes, float, int, str)
+        is_plain = each.default is None or type(each.default) in (bool, int)
+        is_plain |= isinstance(each.default, bytes | float | str)
         default = f" = {each.default!r}" if is_plain or each.default == () else " = ..."
         default = "" if each.default is each.empty else default
         words.append(f"{stars}{each.name}: {each.annotation}{default}")

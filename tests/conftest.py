@@ -59,6 +59,8 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGHUP, lambda *_: None)
     # This run has read its options. They must not change the pytest runs that tests start.
     os.environ.pop("PYTEST_ADDOPTS", None)
+    # No test may reach the developer's own cluster.
+    os.environ.pop("KVNODE_URL", None)
     if config.option.hypothesis_seed is None:
         config.option.hypothesis_seed = str(seeds.run_seed())
 

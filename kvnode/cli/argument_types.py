@@ -16,6 +16,7 @@ from datetime import UTC, tzinfo
 
 from kvnode.cli.errors import nearest
 from kvproto.address import read_address
+from kvproto.url import ClusterURL, read_url
 
 Parser = argparse.ArgumentParser
 """The parser to which a command adds its options."""
@@ -72,9 +73,20 @@ def address(text: str) -> str:
         raise argparse.ArgumentTypeError(f"{text!r}: {fault}") from None
 
 
+def cluster_url(text: str) -> ClusterURL:
+    """Parse a kvnode:// URL, or a comma-separated list of HOST:PORT."""
+    try:
+        return read_url(text)
+    except ValueError as fault:
+        raise argparse.ArgumentTypeError(str(fault)) from None
+
+
 def seeds(text: str) -> tuple[str, ...]:
-    """Parse a comma-separated list of HOST:PORT."""
-    return tuple(address(part) for part in text.split(",") if part.strip()) or (address(text),)
+    """Parse the addresses of nodes, for an option that has no use for the rest of a URL."""
+    url = cluster_url(text)
+    if url != ClusterURL(url.seeds):
+        raise argparse.ArgumentTypeError("expected only addresses, but the URL has other settings")
+    return url.seeds
 
 
 def peer(text: str) -> tuple[str, str]:

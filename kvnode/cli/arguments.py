@@ -19,6 +19,7 @@ from typing import NoReturn
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import Parser
 from kvnode.cli.errors import UsageError, nearest
+from kvproto.url import from_environment
 
 Arguments = argparse.Namespace
 CHANGE_WORDS = "changes"
@@ -87,6 +88,8 @@ def parse(name: str, command: Command, words: Sequence[str]) -> Arguments:
         setattr(arguments, CHANGE_WORDS, extra)
     elif extra:
         parser.error(f"unexpected {extra[0]!r}")
+    if "url" in arguments:
+        arguments.seeds = arguments.url and arguments.url.seeds
     return arguments
 
 
@@ -117,6 +120,6 @@ def _suggestion(flag: str, known: Sequence[str]) -> str:
 
 def command_line(words: str, data: Path) -> str:
     """Return the command line that runs `words` on the cluster in `data`."""
-    if data == flags.DEFAULT_DATA:
+    if data == flags.DEFAULT_DATA and not from_environment():
         return f"kvnode {words}"
     return f"kvnode {words} --data {shlex.quote(str(data))}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvnode.cli.argument_types import Parser, integer, key, seconds, seeds
+from kvnode.cli.argument_types import Parser, cluster_url, integer, key, seconds
 
 DEFAULT_DATA = Path(".kvnode")
 NODES_MAX = 200
@@ -12,6 +12,12 @@ NODES_MAX = 200
 
 class DefaultTimeout(float):
     """The value of --timeout if the user has not passed the option."""
+
+
+class DefaultText(str):
+    """The value of --keyspace or --consistency if the user has not passed the option."""
+
+    __slots__ = ()
 
 
 def local(parser: Parser) -> None:
@@ -26,8 +32,9 @@ def cluster(parser: Parser) -> None:
     """Add the options that select a cluster and the credentials for it."""
     local(parser)
     parser.add_argument(
-        "--seeds", type=seeds, metavar="HOST:PORT,…",
-        help="connect to these nodes instead of those in --data; one reachable node is enough",
+        "--seeds", type=cluster_url, dest="url", metavar="HOST:PORT,…",
+        help="connect to these nodes or this kvnode:// URL instead of the nodes in --data; one "
+            "reachable node is enough (default without --data: KVNODE_URL)",
     )  # fmt: skip
     parser.add_argument(
         "--certs", type=Path, metavar="DIR",
@@ -41,10 +48,12 @@ def cluster(parser: Parser) -> None:
 
 
 def keyspace(parser: Parser) -> None:
-    """Add --keyspace."""
+    """Add --keyspace, for a command that works on the data of one keyspace."""
+    parser.set_defaults(is_data_command=True)
     parser.add_argument(
-        "--keyspace", default="default", metavar="NAME", help="default: %(default)s"
-    )
+        "--keyspace", default=DefaultText("default"), metavar="NAME",
+        help="default: the keyspace in the URL, or %(default)s",
+    )  # fmt: skip
 
 
 def quorum(parser: Parser, letter: str, what: str) -> None:

@@ -15,6 +15,7 @@ from kvnode.cli import interrupts
 from kvnode.cli.arguments import Command, parse
 from kvnode.cli.commands import ALIASES, COMMANDS, GROUPS
 from kvnode.cli.errors import WRONG_USAGE, UsageError, nearest
+from kvnode.cli.selection import select_cluster
 
 _ABOUT = "kvnode: a leaderless, replicated key-value store"
 _READ_ONLY = (
@@ -22,6 +23,7 @@ _READ_ONLY = (
     "keyspace list", "plan", "range", "ring", "status", "ttl", "user list", "verify",
     "why-not-reaped",
 )  # fmt: skip
+_LEAVE_CLUSTER_UNCHANGED = (*_READ_ONLY, "backup", "export", "save", "wait-converged", "watch")
 _SET_OWN_OUTCOME = (
     "add", "bench", "delete", "down", "incr", "keyspace alter", "keyspace create", "keyspace drop",
     "kill", "load", "next", "put", "recover", "remove", "repair", "replace", "set", "start",
@@ -105,6 +107,9 @@ def _call(command: Command, name: str, words: list[str]) -> int:
         return int(handler(arguments))
     from kvnode.cli.access.credentials import in_environment  # noqa: PLC0415 (not every command contacts nodes)
 
+    if "url" in arguments:
+        is_report = name == "transfers" and arguments.order is None
+        select_cluster(arguments, is_read_only=is_report or name in _LEAVE_CLUSTER_UNCHANGED)
     with in_environment(arguments):
         return int(handler(arguments))
 

@@ -63,11 +63,17 @@ def describe_error(error: BaseException) -> tuple[str, int]:
     return f"internal error ({kind}: {error}); set KVNODE_DEBUG=1 for a traceback", FAILED
 
 
-def print_error(error: BaseException) -> int:
-    """Print `error` as one line on stderr; return the exit status."""
+def print_error(error: BaseException, words: Iterable[str] = ()) -> int:
+    """Print `error` as one line on stderr; return the exit status.
+
+    The error may quote a misplaced URL from the command line `words`, whose login is then hidden.
+    """
     if os.environ.get("KVNODE_DEBUG"):
         sys.excepthook(type(error), error, error.__traceback__)
     message, status = describe_error(error)
+    for word in words:
+        if ":" in (login := word.partition("://")[2].rpartition("@")[0]):
+            message = message.replace(f"{login}@", "***@").replace(f"{repr(login)[1:-1]}@", "***@")
     print("kvnode:", " ".join(message.split()), file=sys.stderr)
     return status
 

@@ -72,7 +72,7 @@ def run(words: list[str]) -> int:
         if isinstance(error, BrokenPipeError):
             _abandon_stdout()
             return errors.FAILED
-        return errors.print_error(error)
+        return errors.print_error(error, words)
 
 
 def _open_streams() -> None:

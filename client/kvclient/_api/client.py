@@ -18,15 +18,15 @@ from kvclient._admin.convergence_api import ConvergenceApi
 from kvclient._admin.status_api import StatusApi
 from kvclient._admin.users_api import UsersApi
 from kvclient._api.keyspace import SessionClient
-from kvclient._calls import validation
-from kvclient._calls.connection import Connection
-from kvclient._calls.keyspace_view import (
-    DEFAULT_TIMEOUT_S,
-    SessionOption,
-    make_session,
+from kvclient._calls.client_settings import (
+    OMITTED_FAILOVER,
+    OMITTED_KEYSPACE,
+    OMITTED_TIMEOUT,
+    client_settings,
 )
-from kvclient._routing.router import parse_seeds
-from kvclient._transport.credentials import TLSOption, make_tls
+from kvclient._calls.connection import Connection
+from kvclient._calls.keyspace_view import SessionOption, make_session
+from kvclient._transport.credentials import TLSOption
 from kvclient.bounds import BOUNDS, Bounds
 
 
@@ -42,7 +42,10 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
 
     Args:
         seeds: The addresses of one or more nodes: "host:port", a comma-separated list, or an
-            iterable. The client discovers the other nodes.
+            iterable. The client discovers the other nodes. It can also be a URL such as
+            "kvnode://user:password@host1:7001,host2:7001/keyspace?tls=certs&timeout=2", with the
+            options `tls`, `timeout`, `region`, `failover` and `consistency`. The other arguments
+            override the URL. Defaults to KVNODE_URL, which is ignored if seeds are given.
         keyspace: The keyspace on which the client's own methods operate.
         timeout: The default timeout of each call, in seconds.
         session: A token from `session.export()` to resume that session, None for a new session, or
@@ -67,30 +70,40 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
 
     def __init__(
         self,
-        seeds: str | Iterable[str],
+        seeds: str | Iterable[str] | None = None,
         *,
-        keyspace: str = "default",
-        timeout: float = DEFAULT_TIMEOUT_S,
+        keyspace: str = OMITTED_KEYSPACE,
+        timeout: float = OMITTED_TIMEOUT,
         session: SessionOption = None,
         bounds: Bounds = BOUNDS,
         tls: TLSOption = None,
         user: str | None = None,
         password: str | None = None,
         region: str | None = None,
-        failover: Iterable[str] = (),
+        failover: Iterable[str] = OMITTED_FAILOVER,
         consistency: str | None = None,
     ) -> None:
-        validation.keyspace_name(keyspace)
+        settings = client_settings(
+            seeds,
+            keyspace=keyspace,
+            timeout=timeout,
+            tls=tls,
+            user=user,
+            password=password,
+            region=region,
+            failover=failover,
+            consistency=consistency,
+        )
         own_session = make_session(session, bounds)
         connection = Connection(
-            parse_seeds(seeds),
-            timeout_s=validation.timeout_seconds(timeout, DEFAULT_TIMEOUT_S),
+            settings.seeds,
+            timeout_s=settings.timeout_s,
             session=own_session,
             bounds=bounds,
-            tls=make_tls(tls, user, password),
-            regions=validation.region_options(region, failover, consistency),
+            tls=settings.tls,
+            regions=settings.regions,
         )
-        super().__init__(connection, keyspace, own_session)
+        super().__init__(connection, settings.keyspace, own_session)
 
     def __enter__(self) -> Self:
         return self

@@ -29,8 +29,6 @@ from dataclasses import dataclass, field, replace
 from kvclient._base.key_names import Name
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient.bounds import BOUNDS, Bounds
-from kvclient.errors import InvalidRequest
-from kvproto.address import read_address
 from kvproto.stragglers import Stragglers
 from kvproto.token import TOKEN_BITS, token
 
@@ -495,30 +493,3 @@ def _least_bad(order: tuple[NodeConnection, ...], operation: Operation) -> NodeC
 
 def _badness(connection: NodeConnection) -> int:
     return connection.state
-
-
-def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
-    """Return the addresses in one "host:port", a comma-separated list of them, or an iterable.
-
-    Raises:
-        InvalidRequest: There is no seed, or a seed is not a valid address.
-        TypeError: A seed is not a str.
-    """
-    parts = [_text(part) for part in (seeds.split(",") if isinstance(seeds, str) else seeds)]
-    addresses = tuple(dict.fromkeys(_address(part) for part in parts if part))
-    if not addresses:
-        raise InvalidRequest("no seed given: pass the address of at least one node as host:port")
-    return addresses
-
-
-def _text(seed: object) -> str:
-    if not isinstance(seed, str):
-        raise TypeError(f"a seed must be a str of the form host:port, got {type(seed).__name__}")
-    return seed.strip()
-
-
-def _address(text: str) -> str:
-    try:
-        return read_address(text)
-    except ValueError as fault:
-        raise InvalidRequest(f"seed {text!r}: {fault}") from None

@@ -1,8 +1,8 @@
-"""The credentials that a client presents, from its arguments or from the environment.
+"""The credentials that a client presents, from its arguments, its URL or the environment.
 
-Arguments take precedence over the environment. A password is only ever sent over TLS. The files are
-read when the client is created, because no retry or other node can make up for a missing file.
-See docs/operate/security.md.
+Arguments take precedence over the URL, and both over the environment. A password is only ever sent
+over TLS. The files are read when the client is created, because no retry or other node can make up
+for a missing file. See docs/operate/security.md.
 """
 
 from __future__ import annotations
@@ -14,17 +14,28 @@ from typing import TypeAlias
 
 from kvclient.errors import InvalidRequest
 from kvproto.tls import ADMIN, TLS, usual
+from kvproto.url import ClusterURL
 
 TLSOption: TypeAlias = TLS | str | Path | None
 
 
-def make_tls(tls: TLSOption, user: str | None, password: str | None) -> TLS | None:
+def make_tls(
+    tls: TLSOption, user: str | None, password: str | None, url: ClusterURL | None = None
+) -> TLS | None:
     """Return the credentials of a client, or None if it uses plaintext.
 
     Raises:
         InvalidRequest: The arguments contradict each other, or a file or the password is missing
             or unusable.
     """
+    if url is not None:
+        if url.tls and (tls, user, password, url.user, url.password) == (None,) * 5:
+            # The URL replaces only KVNODE_CERTS.
+            user = os.environ.get("KVNODE_USER") or None
+            password = os.environ.get("KVNODE_PASSWORD") or None
+        tls = url.tls if tls is None else tls
+        user = url.user if user is None else user
+        password = url.password_of(user) if password is None else password
     chosen = _choose(tls, user, password)
     if chosen is not None:
         try:
@@ -40,7 +51,9 @@ def make_tls(tls: TLSOption, user: str | None, password: str | None) -> TLS | No
 def _choose(tls: TLSOption, user: str | None, password: str | None) -> TLS | None:
     if isinstance(tls, TLS):
         if user is not None or password is not None:
-            raise InvalidRequest("tls= already contains the credentials: omit user= and password=")
+            raise InvalidRequest(
+                "tls= already contains the credentials: omit user= and password=, also in the URL"
+            )
         return tls
     if tls is None and user is None and password is None:
         return usual()

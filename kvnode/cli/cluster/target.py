@@ -1,6 +1,6 @@
 """Finds the cluster that a command targets, and checks that it is reachable.
 
-The addresses come from --seeds, or else from the cluster in --data.
+The addresses come from --seeds or KVNODE_URL, or else from the cluster in --data.
 
 Invariants:
 - If no node is listening, the command fails at once and says how to start the cluster.
@@ -25,6 +25,7 @@ from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.common_flags import DefaultTimeout
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
+from kvproto.url import VARIABLE
 
 if TYPE_CHECKING:
     import kvclient
@@ -152,7 +153,8 @@ def unreachable_message(addresses: Sequence[str], arguments: Arguments) -> str:
     """Return the error message for when no node is reachable."""
     where = ", ".join(addresses[:3]) + (", …" if len(addresses) > 3 else "")
     if arguments.seeds:
-        return f"no node answers at {where}: check --seeds, and that the nodes are running"
+        source = VARIABLE if vars(arguments).get("is_from_variable") else "--seeds"
+        return f"no node answers at {where}: check {source}, and that the nodes are running"
     return f"no node answers at {where}: `{command_line('up', arguments.data)}` starts the cluster"
 
 

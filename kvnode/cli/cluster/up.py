@@ -31,6 +31,7 @@ from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nea
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvproto.tls import AUTHORITY_KEY
+from kvproto.url import VARIABLE, format_url
 
 _WATCH_S = 0.1
 _MEMORY_BYTES = 1 << 30
@@ -54,6 +55,7 @@ def up(arguments: Arguments) -> int:
         # Read the pids before printing them, so that a node killed right afterwards is reported.
         known = cluster.pids()
         _show_nodes(cluster, known)
+        print(f"\nFor clients and commands: export {VARIABLE}={shlex.quote(_url(cluster))}")
         print("\n" + _what_next(cluster, arguments, list(failed)), flush=True)
         return (FAILED if failed else 0) if arguments.detach else _watch(cluster, known)
     except KeyboardInterrupt:
@@ -410,6 +412,14 @@ def _show_regions(settings: ClusterConfig) -> None:
         f'Keyspace {usual.name} has consistency = "{usual.consistency.value}" and '
         f'resolve = "{usual.resolve.value}".'
     )
+
+
+def _url(cluster: LocalCluster) -> str:
+    """Return a URL that works in any directory, with up to three seeds of the first region."""
+    nodes = cluster.settings.nodes
+    near = [node.address for node in nodes if node.region == nodes[0].region]
+    certs = None if cluster.certs is None else str(cluster.certs.absolute())
+    return format_url(near[:3], tls=certs)
 
 
 def _from_here(path: Path) -> str:

@@ -20,6 +20,7 @@ import kvclient
 from kvclient.errors import MAY_HAVE_APPLIED
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
+from kvnode.cli.common_flags import DefaultText
 from kvnode.cli.errors import CONDITION_FAILED, UNCERTAIN, CommandError, UsageError
 
 Keys = kvclient.Keyspace | kvclient.Collection
@@ -64,7 +65,7 @@ def condition_of(arguments: Arguments, read_value: Callable[[str], bytes]) -> Co
         raise UsageError(f"pass only one condition, not both {given[0]} and {given[1]}")
     if arguments.w is not None:
         raise UsageError(f"--w cannot be used with {given[0]}, which always needs a majority")
-    if arguments.consistency:
+    if _has_consistency_option(arguments):
         raise UsageError(f"--consistency cannot be used with {given[0]}, which is always global")
     return Condition(
         present=arguments.if_present,
@@ -83,7 +84,7 @@ def check_get(arguments: Arguments) -> None:
             raise UsageError(f"{formats[0]} needs --latest: a plain get has no usable version")
     elif arguments.r is not None:
         raise UsageError("--r cannot be used with --latest, which always needs a majority")
-    elif arguments.consistency:
+    elif _has_consistency_option(arguments):
         raise UsageError("--consistency cannot be used with --latest, which is always global")
     elif arguments.explain:
         raise UsageError("--explain cannot be used with --latest: it explains a plain get")
@@ -192,3 +193,8 @@ def _state(version: int, value: bytes | None) -> dict[str, str | None]:
 
 def _print_json(fields: Mapping[str, object]) -> None:
     print(json.dumps(fields), flush=True)
+
+
+def _has_consistency_option(arguments: Arguments) -> bool:
+    """Return whether --consistency was passed. The level in a URL is only a default."""
+    return bool(arguments.consistency) and not isinstance(arguments.consistency, DefaultText)

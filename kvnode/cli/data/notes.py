@@ -117,9 +117,10 @@ def _first(listing: Callable[[], Iterator[bytes]], limit_s: float) -> bytes | No
 
 def _command(words: str, arguments: Arguments) -> str:
     """Return a command line for the same cluster and keyspace."""
-    if arguments.keyspace != "default":
+    url = vars(arguments).get("url")
+    if arguments.keyspace != "default" or (url and url.keyspace):
         words += f" --keyspace {shlex.quote(arguments.keyspace)}"
-    if arguments.seeds:
+    if arguments.seeds and not vars(arguments).get("is_from_variable"):
         return f"kvnode {words} --seeds {shlex.quote(','.join(arguments.seeds))}"
     return command_line(words, arguments.data)
 

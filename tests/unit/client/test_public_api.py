@@ -33,7 +33,17 @@ def test_every_call_that_the_latest_release_accepts_is_still_accepted(tmp_path):
 
 
 def is_compatible(old, new):
-    """Return whether `new` keeps the old parameters, and adds only optional ones after them."""
+    """Return whether `new` keeps the old parameters, and adds only optional ones after them.
+
+    A required parameter may become optional.
+    """
+    required = {name for name, _, default in old["parameters"] if default is None}
+    new = new | {
+        "parameters": [
+            type(each)((*each[:2], None)) if each[0] in required else each
+            for each in new["parameters"]
+        ]
+    }
     old_positional, new_positional = (
         [each for each in member["parameters"] if each[1] != "KEYWORD_ONLY"]
         for member in (old, new)
@@ -56,8 +66,19 @@ def is_compatible(old, new):
         (lambda a, b=1, *, c=2, d: None, False),
         (lambda a, b=1, *, c=3: None, False),
         (lambda a, b=1: None, False),
+        (lambda a=0, b=1, *, c=2: None, True),
+        (lambda a, b, *, c=2: None, False),
     ],
-    ids=["keyword", "appended", "inserted", "required", "other default", "removed"],
+    ids=[
+        "keyword",
+        "appended",
+        "inserted",
+        "required",
+        "other default",
+        "removed",
+        "made optional",
+        "made required",
+    ],
 )
 def test_only_new_optional_parameters_count_as_compatible(new, expected):
     old = client_surface.describe(lambda a, b=1, *, c=2: None)

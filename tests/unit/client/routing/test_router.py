@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
+from kvclient._calls.client_settings import parse_seeds
 from kvclient._routing import kinds
 from kvclient._routing import router as routing
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.retry import Code, Refusal
-from kvclient._routing.router import KeyspaceSettings, Router, Topology, parse_seeds
+from kvclient._routing.router import KeyspaceSettings, Router, Topology
 from kvclient.bounds import Bounds
 from kvclient.errors import InvalidRequest
 from tests.support.fakes.cluster import Bench
@@ -246,7 +247,7 @@ def test_frames_are_not_shared_by_retries_or_with_suspected_nodes() -> None:
 def test_seeds_are_one_address_a_comma_list_or_an_iterable(
     seeds: str, expected: tuple[str, ...]
 ) -> None:
-    assert parse_seeds(seeds) == expected
+    assert parse_seeds(seeds).seeds == expected
 
 
 @pytest.mark.parametrize(
