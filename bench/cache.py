@@ -19,11 +19,13 @@ from typing import Any, NamedTuple
 
 import kvclient
 from bench import cache_trace, cluster
-from bench.cache_trace import HASH, LIST, MEAN_BYTES, KvnodeCache, Request, typed_commands
+from bench.cache_trace import MEAN_BYTES, KvnodeCache, Request
 from bench.peers.processes import is_listening, processes, program
 from bench.target import Wanted
 
 _SIZE_SAMPLES = 40
+_REDIS_VALUE = bytes(16_000)
+"""This is large enough that the changing size of Redis's buffers displaces few keys."""
 
 
 class Store(NamedTuple):
@@ -100,27 +102,21 @@ def _kvnode(resident: int, parent: Path | None) -> Iterator[Store]:
 
 @contextmanager
 def redis_store(server: str, resident: int, parent: Path | None) -> Iterator[Store]:
-    """Run a Redis server whose `maxmemory` is adjusted so that it holds `resident` keys."""
+    """Run a Redis server whose `maxmemory` holds `resident` keys.
+
+    Its LRU ignores the type and size of a value, so every key gets a string of one size. The limit
+    in bytes is then a limit in keys.
+    """
     import redis  # noqa: PLC0415 -- its client is an optional dependency
 
     def read(request: Request) -> bool:
-        if request.kind in (HASH, LIST):
-            found = db.hvals(request.key) if request.kind is HASH else db.lrange(request.key, 0, -1)
-        else:
-            found = db.get(request.key)
-        if not found:
+        is_hit = db.get(request.key) is not None
+        if not is_hit:
             write(request)
-        return bool(found)
+        return is_hit
 
     def write(request: Request) -> None:
-        if request.kind in (HASH, LIST):
-            for command in typed_commands(request, 0):
-                db.execute_command(*command)
-        else:
-            db.set(request.key, b"".join(request.kind.value(0)), ex=request.ttl_s or None)
-        # Buffers and tables count towards maxmemory too, and their sizes change.
-        room = (resident - db.dbsize()) * MEAN_BYTES
-        db.config_set("maxmemory", db.info("memory")["used_memory"] + room)
+        db.set(request.key, _REDIS_VALUE, ex=request.ttl_s or None)
 
     with processes("redis", parent) as running:
         (port,) = running.ports(1)
@@ -129,4 +125,7 @@ def redis_store(server: str, resident: int, parent: Path | None) -> Iterator[Sto
         running.wait("Redis to listen", lambda: is_listening("127.0.0.1", port))
         db: Any = redis.Redis("127.0.0.1", port)
         with db:
+            db.mset(dict.fromkeys(range(resident), _REDIS_VALUE))
+            db.config_set("maxmemory", db.info("memory")["used_memory"])
+            db.flushall()
             yield Store(read, write, lambda request: db.delete(request.key), db.dbsize)

@@ -86,7 +86,7 @@ class KvnodeCache:
         elif kind is LARGE:
             space.put(key, self._upload(key, pieces), ttl=ttl_s)
         else:
-            space.run_commands(typed_commands(request, version))
+            space.run_commands(_typed_commands(request, version))
 
     def delete(self, request: Request) -> None:
         """Delete a value."""
@@ -102,7 +102,7 @@ class KvnodeCache:
         return manifest.encoded()
 
 
-def typed_commands(request: Request, version: int) -> Iterator[tuple[Any, ...]]:
+def _typed_commands(request: Request, version: int) -> Iterator[tuple[Any, ...]]:
     """Yield the Redis commands that replace a hash or a list."""
     pieces = request.kind.value(version)
     yield "DEL", request.key
