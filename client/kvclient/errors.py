@@ -156,7 +156,7 @@ class ConditionFailed(KVError):
     Attributes:
         version: The key's version when the condition was checked, or 0 if the key was absent.
         value: The key's value at that time. It is None if the key was absent, and can also be None
-            after a retry, because nodes record only the version. A text or JSON view decodes it.
+            after a retry, because nodes record only the version. A typed view decodes it.
     """
 
     default_outcome = "not applied"
@@ -228,7 +228,7 @@ class CorruptData(KVError):
 
 
 class DecodeError(KVError):
-    """A text or JSON view read a value that is not in its format, or a key that is not UTF-8.
+    """A typed view read a value that is not in its format, or a key that is not UTF-8.
 
     The data is not damaged: the view's `raw` returns it as bytes.
 
@@ -295,7 +295,7 @@ class MultipleValues(KVError):
     """A key has siblings, in a keyspace that leaves merging them to the application.
 
     Attributes:
-        values: The concurrent values, newest first. A text or JSON view decodes them.
+        values: The concurrent values, newest first. A typed view decodes them.
         context: Put the merged value with this context to replace all of them.
         key: The key concerned if a listing raised the error, otherwise None.
     """

@@ -138,7 +138,7 @@ class Latest(NamedTuple, Generic[T]):
     """The result of `get_latest`.
 
     Attributes:
-        value: The key's value. A text or JSON view decodes it.
+        value: The key's value. A typed view decodes it.
         version: The value's version, to pass to `put_if` or `delete_if`.
         expires_ms: The expiry time in milliseconds since 1970, or 0 if there is none.
     """
@@ -152,8 +152,8 @@ class Claimed(NamedTuple, Generic[KeyT, T]):
     """An entry that `claim` has removed from a collection.
 
     Attributes:
-        key: The entry's key: bytes, or str in a text or JSON view.
-        value: The entry's value. A text or JSON view decodes it.
+        key: The entry's key: bytes, or str in a typed view.
+        value: The entry's value. A typed view decodes it.
     """
 
     key: KeyT

@@ -95,7 +95,7 @@ class AsyncCaching(KeyspaceView[AsyncConnection]):
         wait: float | timedelta,
         timeout: float | None,
     ) -> T:
-        """Run `get_or_set` for values in a format. The text and JSON views call this too."""
+        """Run `get_or_set` for values in a format. The typed views call this too."""
         validation.require_callable("compute", compute)
         ttl_ms = validation.ttl_milliseconds(ttl)
         try:

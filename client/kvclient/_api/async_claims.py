@@ -27,7 +27,7 @@ Decode: TypeAlias = Callable[[Item], tuple[Any, Any]]
 
 
 class AsyncClaims(AsyncKeys):
-    """The implementation of `claim`, for collections and their text and JSON views."""
+    """The implementation of `claim`, for collections and their typed views."""
 
     async def _claim(self, decode: Decode, timeout: float | None) -> Claimed[Any, Any] | None:
         validation.timeout_seconds(timeout, self._connection.timeout_s)

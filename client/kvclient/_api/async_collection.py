@@ -7,7 +7,7 @@ other key. It is distinct from a key of the same name outside the collection.
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from kvclient._api.async_cache_miss import range_marker
@@ -17,7 +17,7 @@ from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.batches import RANGE_DELETE_KEYS
-from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
+from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_key
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
@@ -56,6 +56,41 @@ class AsyncCollection(AsyncClaims):
             A view that shares the connection and the session. Making it sends no request.
         """
         return AsyncTypedCollection(self, JSON)
+
+    def as_model(self, model: type[T]) -> AsyncTypedCollection[T]:
+        """Return a view of this collection whose values are instances of a class, stored as JSON.
+
+        Args:
+            model: A dataclass, a pydantic model, or another type that pydantic can convert, such
+                as `list[Order]`.
+
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
+
+        Raises:
+            TypeError: pydantic cannot convert the type.
+            ImportError: pydantic, which the extra `models` installs, is missing.
+        """
+        from kvclient._calls.models import model_format  # noqa: PLC0415 -- it needs pydantic
+
+        return AsyncTypedCollection(self, model_format(model))
+
+    def as_codec(
+        self, dumps: Callable[[T], bytes | str], loads: Callable[[bytes], T]
+    ) -> AsyncTypedCollection[T]:
+        """Return a view of this collection whose values are converted by your own functions.
+
+        Args:
+            dumps: Encodes a value, as `msgpack.packb` does. A str is stored as UTF-8.
+            loads: Decodes the stored bytes. Any error that it raises becomes a DecodeError.
+
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
+
+        Raises:
+            TypeError: An argument is not callable.
+        """
+        return AsyncTypedCollection(self, codec_format(dumps, loads))
 
     def range(
         self,
@@ -281,7 +316,7 @@ class AsyncCollection(AsyncClaims):
 
 
 class AsyncTypedCollection(AsyncTypedKeys[T]):
-    """A view of a collection whose values are text or JSON, from its `as_text` or `as_json`.
+    """A typed view of a collection, from `as_text`, `as_json`, `as_model` or `as_codec`.
 
     Attributes:
         raw: The collection itself, for bytes and for calls such as `get_record`.

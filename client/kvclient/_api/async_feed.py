@@ -1,4 +1,4 @@
-"""The change feed of a keyspace, for its handle and for its text and JSON views."""
+"""The change feed of a keyspace, for its handle and for its typed views."""
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations

@@ -3,6 +3,7 @@
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
@@ -17,7 +18,7 @@ from kvclient._calls.async_feed_reader import read_page
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.feed_results import ChangePage, decode_page
-from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
+from kvclient._calls.formats import JSON, TEXT, Format, T, codec_format, decode_key
 from kvclient._calls.members import RAW, codec_of
 from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
@@ -77,6 +78,41 @@ class AsyncKeyspace(
             A view that shares the connection and the session. Making it sends no request.
         """
         return AsyncTypedKeyspace(self, JSON)
+
+    def as_model(self, model: type[T]) -> AsyncTypedKeyspace[T]:
+        """Return a view of this keyspace whose values are instances of a class, stored as JSON.
+
+        Args:
+            model: A dataclass, a pydantic model, or another type that pydantic can convert, such
+                as `list[Order]`.
+
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
+
+        Raises:
+            TypeError: pydantic cannot convert the type.
+            ImportError: pydantic, which the extra `models` installs, is missing.
+        """
+        from kvclient._calls.models import model_format  # noqa: PLC0415 -- it needs pydantic
+
+        return AsyncTypedKeyspace(self, model_format(model))
+
+    def as_codec(
+        self, dumps: Callable[[T], bytes | str], loads: Callable[[bytes], T]
+    ) -> AsyncTypedKeyspace[T]:
+        """Return a view of this keyspace whose values are converted by your own functions.
+
+        Args:
+            dumps: Encodes a value, as `msgpack.packb` does. A str is stored as UTF-8.
+            loads: Decodes the stored bytes. Any error that it raises becomes a DecodeError.
+
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
+
+        Raises:
+            TypeError: An argument is not callable.
+        """
+        return AsyncTypedKeyspace(self, codec_format(dumps, loads))
 
     def keys(
         self,
@@ -282,7 +318,7 @@ class AsyncKeyspace(
 
 
 class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str, T]):
-    """A view of a keyspace whose values are text or JSON, from its `as_text` or `as_json`.
+    """A typed view of a keyspace, from `as_text`, `as_json`, `as_model` or `as_codec`.
 
     Attributes:
         raw: The keyspace itself, for bytes and for calls such as `get_record`.

@@ -1,4 +1,4 @@
-"""Text and JSON views of a keyspace or a collection.
+"""Typed views of a keyspace or a collection.
 
 A view encodes the values that it is given, calls the object that it wraps, and decodes the result.
 It has no state of its own, so its guarantees are those of the wrapped object. The conversions are
@@ -9,23 +9,26 @@ in `formats`. The subclasses that add listings are next to the classes that they
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from types import EllipsisType
+from typing import overload
 
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.background import AsyncCompute
 from kvclient._api.mixins import AsyncTypedItemAccess
 from kvclient._base.ttl import TTL
+from kvclient._calls.async_connection_base import LEAST_S
 from kvclient._calls.formats import Format, T, TypedItems, key_list
-from kvclient._calls.validation import Key
+from kvclient._calls.validation import Key, timeout_seconds
 from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
 from kvclient.results import Latest, WriteResult
 
 
 class AsyncTypedKeys(AsyncTypedItemAccess[T]):
-    """Base class of the text and JSON views of keyspaces and collections.
+    """Base class of the typed views of keyspaces and collections.
 
     `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr`, `get_count`, `next_number` and `lock`
     need no encoding or decoding, so they are taken directly from the wrapped keyspace or
@@ -46,6 +49,30 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         self.get_count = raw.get_count
         self.next_number = raw.next_number
         self.lock = raw.lock
+
+    @overload
+    async def get(
+        self,
+        key: Key,
+        *,
+        default: None = None,
+        merge: Callable[[Sequence[T]], T] | None = None,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> T | None: ...
+
+    @overload
+    async def get(
+        self,
+        key: Key,
+        *,
+        default: T,
+        merge: Callable[[Sequence[T]], T] | None = None,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> T: ...
 
     async def get(
         self,
@@ -134,7 +161,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
 
         Args:
             key: The key, as str or bytes.
-            value: A str in a text view; in a JSON view, anything that `json.dumps` accepts.
+            value: A value of the view's type. A JSON view takes what `json.dumps` accepts.
             ttl: Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an
                 `ExpiresAt`. Defaults to the keyspace's TTL, if any.
             keep_ttl: Keep the key's current expiry time; `ttl` then applies only if the key is
@@ -235,12 +262,12 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
 
         Args:
             key: The key, as str or bytes.
-            value: A str in a text view; in a JSON view, anything that `json.dumps` accepts.
+            value: A value of the view's type. A JSON view takes what `json.dumps` accepts.
             absent: Require that the key does not exist.
             present: Require that the key exists.
             version: Require that the key exists and has this version.
-            equals: Require that the key holds exactly the bytes that this value is encoded to. In a
-                JSON view, None stands for a JSON null.
+            equals: Require that the key has this value, even if another program has encoded it
+                differently. In a JSON view, None stands for a JSON null.
             ttl: The value's TTL, as for `put`.
             keep_ttl: Keep the key's current expiry time, or its lack of one; `ttl` then applies
                 only if the key is absent.
@@ -264,12 +291,11 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             absent=absent,
             present=present,
             version=version,
-            equals=None if equals is ... else self._format.encode(equals),
             ttl=ttl,
             keep_ttl=keep_ttl,
             exclusive=exclusive,
         )
-        return await self._write_conditionally(key, lambda t: write(timeout=t), timeout)
+        return await self._write_conditionally(key, write, equals, timeout)
 
     async def delete_if(
         self,
@@ -301,27 +327,63 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             KVError: Any other failure. Nothing was deleted.
         """
         write = partial(
-            self._raw.delete_if,
-            key,
-            present=present,
-            version=version,
-            equals=None if equals is ... else self._format.encode(equals),
-            exclusive=exclusive,
+            self._raw.delete_if, key, present=present, version=version, exclusive=exclusive
         )
-        return await self._write_conditionally(key, lambda t: write(timeout=t), timeout)
+        return await self._write_conditionally(key, write, equals, timeout)
 
     async def _write_conditionally(
-        self, key: Key, write: Callable[[float | None], Awaitable[int]], timeout: float | None
+        self,
+        key: Key,
+        write: Callable[..., Awaitable[int]],
+        equals: T | EllipsisType,
+        timeout: float | None,
     ) -> int:
-        """Run a write, and decode the value of a ConditionFailed, also of one from `resolve`."""
+        """Run a write. The nodes compare bytes, so if they have another encoding of `equals`,
+        run it again with that.
+        """
+        expected = stored = None if equals is ... else self._format.encode(equals)
+        until = time.monotonic() + timeout_seconds(timeout, self._raw._connection.timeout_s)  # noqa: SLF001
+        while True:
+            try:
+                return await write(equals=stored, timeout=timeout)
+            except Uncertain as error:
+                self._decode_resolution(key, error)
+                raise
+            except ConditionFailed as failure:
+                stored = await self._other_encoding(key, expected, failure, until)
+                if stored is None:
+                    self._format.decode_current(key, failure)
+                    raise
+            timeout = max(LEAST_S, until - time.monotonic())
+
+    async def _other_encoding(
+        self, key: Key, expected: bytes | None, failure: ConditionFailed, until: float
+    ) -> bytes | None:
+        """Return the key's bytes if they stand for the expected value, and time remains."""
+        left_s = until - time.monotonic()
+        if expected is None or self._format.is_equal is None or not failure.version or left_s <= 0:
+            return None
+        stored: bytes | None = failure.value
+        if stored is None:  # A failure that is answered from its receipt has no value.
+            latest = await self._raw.get_latest(key, timeout=max(LEAST_S, left_s))
+            stored = None if latest is None else latest.value
+        return stored if stored is not None and self._format.holds(stored, expected) else None
+
+    def _decode_resolution(self, key: Key, error: Uncertain) -> None:
+        """Make the error's `resolve` decode the value of a ConditionFailed."""
+        if error.resolver is not None:
+            error.resolver = partial(self._resolve, key, error.resolver)
+
+    async def _resolve(
+        self, key: Key, resolver: Callable[[float | None], Awaitable[int]], timeout: float | None
+    ) -> int:
         try:
-            return await write(timeout)
+            return await resolver(timeout)
+        except Uncertain as error:
+            self._decode_resolution(key, error)
+            raise
         except ConditionFailed as failure:
             self._format.decode_current(key, failure)
-            raise
-        except Uncertain as error:
-            if error.resolver is not None:
-                error.resolver = partial(self._write_conditionally, key, error.resolver)
             raise
 
     async def get_latest(self, key: Key, *, timeout: float | None = None) -> Latest[T] | None:

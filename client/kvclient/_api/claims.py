@@ -28,7 +28,7 @@ Decode: TypeAlias = Callable[[Item], tuple[Any, Any]]
 
 
 class Claims(Keys):
-    """The implementation of `claim`, for collections and their text and JSON views."""
+    """The implementation of `claim`, for collections and their typed views."""
 
     def _claim(self, decode: Decode, timeout: float | None) -> Claimed[Any, Any] | None:
         validation.timeout_seconds(timeout, self._connection.timeout_s)

@@ -56,7 +56,7 @@ class AsyncItemAccess:
 
 
 class TypedItemAccess(Generic[T]):
-    """Adds dict-style access (`view[key]`, `del`, `in`) to a text or JSON view."""
+    """Adds dict-style access (`view[key]`, `del`, `in`) to a typed view."""
 
     _raw: ItemAccess
     _format: Format[T]

@@ -87,7 +87,7 @@ class AsyncListing(AsyncIterator[RowT], Generic[RowT]):
     def decoded(
         self, decode: Callable[[RowT], DecodedT], decode_siblings: DecodeSiblings
     ) -> AsyncListing[DecodedT]:
-        """Return a listing that replaces this one, for a text or JSON view.
+        """Return a listing that replaces this one, for a typed view.
 
         Args:
             decode: Converts each row. Its errors are raised during iteration.

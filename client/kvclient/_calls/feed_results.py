@@ -21,7 +21,7 @@ class Change(Generic[KeyT, T]):
 
     Attributes:
         kind: "put", "delete", or "changed" for a typed key, which the consumer has to read.
-        key: The key: bytes, or str in a text or JSON view.
+        key: The key: bytes, or str in a typed view.
         collection: The collection of which the key is an entry, or None.
         type: For "changed", the key's type, such as "hash" or "sorted_set". Otherwise None.
         expired: Whether the key was deleted because its TTL has passed.
@@ -48,7 +48,7 @@ class Change(Generic[KeyT, T]):
 
     @property
     def value(self) -> T | None:
-        """The value of a "put", which a text or JSON view decodes. Otherwise None.
+        """The value of a "put", which a typed view decodes. Otherwise None.
 
         Reading it raises the error that a `get` would raise, such as `DecodeError` or
         `MultipleValues`. The other changes of the page are not affected.
@@ -96,7 +96,7 @@ def change_of(wire: pb.KeyChange, error: KVError | None) -> Change[bytes, bytes]
 
 
 def decode_page(page: ChangePage[bytes, bytes], value_format: Format[T]) -> ChangePage[str, T]:
-    """Return a page as a text or JSON view shows it."""
+    """Return a page as a typed view shows it."""
     changes = [_decode(change, value_format) for change in page.changes]
     return ChangePage(changes, page.cursor, page.caught_up, page.in_snapshot)
 

@@ -1,8 +1,8 @@
-"""The formats of the text and JSON views: how their values become bytes, and back.
+"""The formats of the typed views: how their values become bytes, and back.
 
 Nothing but the encoded value is stored, so other clients, the CLI and exports see ordinary UTF-8
-text or JSON. Equal objects are encoded to equal bytes, which `update` needs in order to finish when
-several clients merge the same siblings. This module does no I/O.
+text or JSON. The text and JSON formats encode equal objects to equal bytes, so that clients that
+merge the same siblings in an `update` finish at once. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
 
 from kvclient._base.ttl import TTL
 from kvclient._calls.update_loop import Change, Merge
@@ -51,11 +51,29 @@ class Format(Generic[T]):
         name: What error messages call the format.
         dump: Encodes a value. Raises TypeError or ValueError if it cannot.
         load: Decodes a value. Raises ValueError if it cannot.
+        is_equal: Compares two values. It is None if a value has only one encoding.
     """
 
     name: str
     dump: Callable[[T], bytes]
     load: Callable[[bytes], T]
+    is_equal: Callable[[T, T], bool] | None = None
+
+    @classmethod
+    def with_equality(
+        cls, name: str, dump: Callable[[T], bytes], load: Callable[[bytes], T]
+    ) -> Format[T]:
+        """Return a format whose values are equal if their encodings are, or if `==` says so."""
+        return cls(name, dump, load, lambda one, other: dump(one) == dump(other) or one == other)
+
+    def holds(self, stored: bytes, encoded: bytes) -> bool:
+        """Return whether stored bytes stand for the value that this client has encoded."""
+        if stored == encoded or self.is_equal is None:
+            return stored == encoded
+        try:
+            return bool(self.is_equal(self.load(stored), self.load(encoded)))
+        except (TypeError, ValueError, RecursionError):
+            return False
 
     def encode(self, value: T) -> bytes:
         """Return a value as it is stored, or raise TypeError or InvalidRequest."""
@@ -185,24 +203,61 @@ def _undecodable(message: str, key: Key) -> DecodeError:
     return error
 
 
+def codec_format(dumps: Callable[[T], bytes | str], loads: Callable[[bytes], T]) -> Format[T]:
+    """Return the format of `as_codec`. Any error of `loads` means that a value does not fit."""
+    require_callable("dumps", dumps)
+    require_callable("loads", loads)
+
+    def dump(value: T) -> bytes:
+        try:
+            encoded = dumps(value)
+        except (TypeError, ValueError):
+            raise
+        except Exception as error:
+            raise ValueError(f"{type(error).__name__}: {error}") from error
+        if not isinstance(encoded, str | bytes | bytearray | memoryview):
+            raise TypeError(f"dumps must return bytes or str, got {type(encoded).__name__}")
+        return encoded.encode() if isinstance(encoded, str) else bytes(encoded)
+
+    def load(stored: bytes) -> T:
+        try:
+            return loads(stored)
+        except Exception as error:
+            raise ValueError(f"{type(error).__name__}: {error}") from error
+
+    return Format.with_equality("a value of the view's codec", dump, load)
+
+
 def _dump_text(value: str) -> bytes:
     if not isinstance(value, str):
         raise TypeError(f"value must be str in a text view, got {type(value).__name__}")
     return value.encode()
 
 
+def _refuse(value: object) -> NoReturn:
+    raise TypeError(
+        f"a JSON view cannot store a {type(value).__name__}: as_model() stores dataclasses and "
+        "pydantic models, with fields such as datetime, Decimal, UUID and set"
+    )
+
+
 _ENCODER = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")
+    ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":"), default=_refuse
 )
 
 
 def _dump_json(value: Any) -> bytes:
     try:
         return _ENCODER.encode(value).encode()
-    except TypeError:  # Dict keys of mixed types cannot be sorted, so first turn them into strings.
-        return _ENCODER.encode(json.loads(json.dumps(value))).encode()
+    except TypeError:
+        pass  # Dict keys of mixed types cannot be sorted, so first turn them into strings.
+    return _ENCODER.encode(json.loads(json.dumps(value, default=_refuse))).encode()
+
+
+def _is_equal_json(one: Any, other: Any) -> bool:
+    return _dump_json(one) == _dump_json(other)  # `==` would equate 1 and true.
 
 
 BYTES: Format[Any] = Format("bytes", value_bytes, bytes)
 TEXT: Format[str] = Format("UTF-8 text", _dump_text, bytes.decode)
-JSON: Format[Any] = Format("JSON", _dump_json, json.loads)
+JSON: Format[Any] = Format("JSON", _dump_json, json.loads, _is_equal_json)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient._calls.commands import argument_bytes
-from kvclient._calls.formats import JSON, Format, decode_key
+from kvclient._calls.formats import Format, decode_key
 from kvclient._calls.validation import Key, require_several, value_bytes
 from kvclient.errors import DecodeError, InvalidRequest
 
@@ -50,24 +50,12 @@ class Codec(Generic[K, V]):
             error.value = stored
             raise
 
-    @property
-    def has_other_encodings(self) -> bool:
-        """Whether different bytes can stand for the same value."""
-        return self.values is JSON
-
-    def encoded_again(self, stored: bytes) -> bytes | None:
-        """Return a stored value as this client would encode it, or None if it is not valid."""
-        try:
-            return self.values.dump(self.values.load(stored))
-        except (ValueError, RecursionError):
-            return None
-
 
 RAW: Codec[bytes, bytes] = Codec(bytes, Format("bytes", value_bytes, bytes))
 
 
 def codec_of(values: Format[V]) -> Codec[str, V]:
-    """Return the codec of a text or JSON view."""
+    """Return the codec of a typed view."""
     return Codec(decode_key, values)
 
 

@@ -89,7 +89,7 @@ class Listing(Iterator[RowT], Generic[RowT]):
     def decoded(
         self, decode: Callable[[RowT], DecodedT], decode_siblings: DecodeSiblings
     ) -> Listing[DecodedT]:
-        """Return a listing that replaces this one, for a text or JSON view.
+        """Return a listing that replaces this one, for a typed view.
 
         Args:
             decode: Converts each row. Its errors are raised during iteration.

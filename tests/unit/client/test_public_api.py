@@ -126,6 +126,7 @@ def documentation_faults(function, docstring):
         faults.append("Returns")
     errors = entry_names(docstring, "Raises")
     known = {*CLASSES, "TypeError", "ValueError", "RuntimeError", "KeyError", "IndexError"}
+    known.add("ImportError")
     if not (errors or function.__name__ in CANNOT_FAIL) or not set(errors) <= known:
         faults.append("Raises")
     return faults

@@ -18,7 +18,7 @@ from kvclient._calls.validation import Key
 
 
 class AsyncHandles(Generic[K, V]):
-    """The methods of keyspaces and of their text and JSON views that return typed keys."""
+    """The methods of keyspaces and of their typed views that return typed keys."""
 
     _codec: Codec[K, V]
 

@@ -232,7 +232,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         """Remove the first occurrence of an item.
 
         Args:
-            item: The item. A JSON view also finds it if another program has encoded it differently.
+            item: The item. A view also finds it if another program has encoded it differently.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -243,9 +243,9 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         encoded = self._codec.values.encode(item)
         if await self._run("LREM", 1, encoded, timeout=timeout):
             return
-        if self._codec.has_other_encodings:
+        if self._has_other_encodings:
             async for stored in self._stored_items(reverse=False, timeout=timeout):
-                is_equal = self._codec.encoded_again(stored) == encoded
+                is_equal = self._codec.values.holds(stored, encoded)
                 if is_equal and await self._run("LREM", 1, stored, timeout=timeout):
                     return
         raise ValueError("the item is not in the list")
@@ -254,7 +254,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         """Find the first occurrence of an item.
 
         Args:
-            item: The item. A view compares the encoded bytes.
+            item: The item, which is compared as for `remove`.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -264,15 +264,15 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
             ValueError: The list does not have the item.
             KVError: The read failed.
         """
-        if (index := await self._run("LPOS", *self._encoded(item), timeout=timeout)) is None:
+        if not (positions := await self._positions(item, timeout, most=1)):
             raise ValueError("the item is not in the list")
-        return int(index)
+        return positions[0]
 
     async def count(self, item: V, *, timeout: float | None = None) -> int:
         """Count the occurrences of an item.
 
         Args:
-            item: The item. A view compares the encoded bytes.
+            item: The item, which is compared as for `remove`.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -281,13 +281,13 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return len(await self._run("LPOS", *self._encoded(item), "COUNT", 0, timeout=timeout))
+        return len(await self._positions(item, timeout))
 
     async def contains(self, item: V, *, timeout: float | None = None) -> bool:
         """Check whether the list has an item.
 
         Args:
-            item: The item. A view compares the encoded bytes.
+            item: The item, which is compared as for `remove`.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -296,7 +296,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return await self._run("LPOS", *self._encoded(item), timeout=timeout) is not None
+        return bool(await self._positions(item, timeout, most=1))
 
     async def length(self, *, timeout: float | None = None) -> int:
         """Count the items.
@@ -314,6 +314,24 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
     def __aiter__(self) -> AsyncIterator[V]:
         return self._items(reverse=False)
+
+    @property
+    def _has_other_encodings(self) -> bool:
+        return self._codec.values.is_equal is not None
+
+    async def _positions(self, item: V, timeout: float | None, most: int = 0) -> list[int]:
+        """Return the first `most` positions of an item, or all of them for 0."""
+        encoded = self._codec.values.encode(item)
+        if not self._has_other_encodings:
+            return [*await self._run("LPOS", encoded, "COUNT", most, timeout=timeout)]
+        positions, position = [], -1
+        async for stored in self._stored_items(reverse=False, timeout=timeout):
+            position += 1
+            if self._codec.values.holds(stored, encoded):
+                positions.append(position)
+                if len(positions) == most:
+                    break
+        return positions
 
     async def _items(self, *, reverse: bool) -> AsyncIterator[V]:
         async for stored in self._stored_items(reverse=reverse, timeout=None):

@@ -233,7 +233,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         """Remove the first occurrence of an item.
 
         Args:
-            item: The item. A JSON view also finds it if another program has encoded it differently.
+            item: The item. A view also finds it if another program has encoded it differently.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -244,9 +244,9 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         encoded = self._codec.values.encode(item)
         if self._run("LREM", 1, encoded, timeout=timeout):
             return
-        if self._codec.has_other_encodings:
+        if self._has_other_encodings:
             for stored in self._stored_items(reverse=False, timeout=timeout):
-                is_equal = self._codec.encoded_again(stored) == encoded
+                is_equal = self._codec.values.holds(stored, encoded)
                 if is_equal and self._run("LREM", 1, stored, timeout=timeout):
                     return
         raise ValueError("the item is not in the list")
@@ -255,7 +255,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         """Find the first occurrence of an item.
 
         Args:
-            item: The item. A view compares the encoded bytes.
+            item: The item, which is compared as for `remove`.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -265,15 +265,15 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             ValueError: The list does not have the item.
             KVError: The read failed.
         """
-        if (index := self._run("LPOS", *self._encoded(item), timeout=timeout)) is None:
+        if not (positions := self._positions(item, timeout, most=1)):
             raise ValueError("the item is not in the list")
-        return int(index)
+        return positions[0]
 
     def count(self, item: V, *, timeout: float | None = None) -> int:
         """Count the occurrences of an item.
 
         Args:
-            item: The item. A view compares the encoded bytes.
+            item: The item, which is compared as for `remove`.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -282,13 +282,13 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return len(self._run("LPOS", *self._encoded(item), "COUNT", 0, timeout=timeout))
+        return len(self._positions(item, timeout))
 
     def contains(self, item: V, *, timeout: float | None = None) -> bool:
         """Check whether the list has an item.
 
         Args:
-            item: The item. A view compares the encoded bytes.
+            item: The item, which is compared as for `remove`.
             timeout: Seconds for the whole call, including retries.
 
         Returns:
@@ -297,7 +297,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         Raises:
             KVError: The read failed.
         """
-        return self._run("LPOS", *self._encoded(item), timeout=timeout) is not None
+        return bool(self._positions(item, timeout, most=1))
 
     def length(self, *, timeout: float | None = None) -> int:
         """Count the items.
@@ -315,6 +315,24 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
 
     def __iter__(self) -> Iterator[V]:
         return self._items(reverse=False)
+
+    @property
+    def _has_other_encodings(self) -> bool:
+        return self._codec.values.is_equal is not None
+
+    def _positions(self, item: V, timeout: float | None, most: int = 0) -> list[int]:
+        """Return the first `most` positions of an item, or all of them for 0."""
+        encoded = self._codec.values.encode(item)
+        if not self._has_other_encodings:
+            return [*self._run("LPOS", encoded, "COUNT", most, timeout=timeout)]
+        positions, position = [], -1
+        for stored in self._stored_items(reverse=False, timeout=timeout):
+            position += 1
+            if self._codec.values.holds(stored, encoded):
+                positions.append(position)
+                if len(positions) == most:
+                    break
+        return positions
 
     def _items(self, *, reverse: bool) -> Iterator[V]:
         for stored in self._stored_items(reverse=reverse, timeout=None):
