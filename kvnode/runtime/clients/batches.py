@@ -4,6 +4,11 @@ Invariants:
 - Every operation of a batch is answered exactly once, unless the batch is cancelled.
 - Results are delivered as they arrive, so a slow operation does not delay the others.
 - A session ends before the last results of its batch are delivered.
+
+The core soon gives up a write that depends on suspected nodes, so that a client can try another
+coordinator. The executor's callers have no other, and many cannot repeat a write of unknown
+outcome. Such a write is therefore submitted again, with the same id, until those nodes respond or
+are down, or its deadline has passed.
 """
 
 from __future__ import annotations
@@ -12,6 +17,7 @@ import asyncio
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Protocol
 
+from kvnode.core.constants import NOT_RESPONDING
 from kvnode.core.messages.events import (
     ClientGet,
     ClientOps,
@@ -60,8 +66,16 @@ class BatchHost(Protocol):
 class PendingBatch:
     """Operations that were submitted together, and have not all been answered."""
 
-    def __init__(self, host: BatchHost, ops: Sequence[Op], on_results: OnResults) -> None:
-        self._host, self._on_results = host, on_results
+    def __init__(
+        self,
+        host: BatchHost,
+        ops: Sequence[Op],
+        on_results: OnResults,
+        repeater: tuple[Submitter, Caller] | None = None,
+    ) -> None:
+        self._host, self._on_results, self._repeater = host, on_results, repeater
+        self._given_up: dict[int, Failure] = {}
+        """The latest uncertain failure of each write that has been submitted again."""
         self._unanswered: dict[int, Op] = {}
         self._failure: Failure | None = None
         self.scans: list[ClientList] = []
@@ -85,6 +99,8 @@ class PendingBatch:
     def push(self, results: Sequence[Result | ListResult]) -> None:
         """Deliver results, and end the session once all have arrived."""
         unanswered = self._unanswered
+        if Failure in map(type, results):
+            results = self._without_repeated(results)
         fresh = [each for each in results if unanswered.pop(each.id, None)]
         if not fresh:
             return
@@ -96,6 +112,28 @@ class PendingBatch:
         if not unanswered:
             self._end()
         on_results(fresh)
+
+    def _without_repeated(
+        self, results: Sequence[Result | ListResult]
+    ) -> list[Result | ListResult]:
+        """Submit the writes again that the core has given up early. Return the other results."""
+        final: list[Result | ListResult] = []
+        writes: list[ClientWrite] = []
+        for result in results:
+            op = self._unanswered.get(result.id)
+            if type(result) is not Failure or type(op) is not ClientWrite:
+                final.append(result)
+            elif result.outcome is not Outcome.UNCERTAIN:
+                final.append(self._given_up.get(op.id, result))
+            elif self._repeater and op.operation.may_forward_twice and _is_early(result):
+                self._given_up[op.id] = result
+                writes.append(op)
+            else:
+                final.append(result)
+        if self._repeater and writes:
+            submitter, caller = self._repeater
+            submitter.submit(writes, caller, (), self.push, is_repeat=True)
+        return final
 
     def abort(self, why: str) -> None:
         """Fail the unanswered operations without waiting for the core, which may yet apply them."""
@@ -130,7 +168,13 @@ class Submitter:
         self._tracing = tracing
 
     def submit(
-        self, ops: Sequence[Op], caller: Caller, traces: Sequence[Trace], on_results: OnResults
+        self,
+        ops: Sequence[Op],
+        caller: Caller,
+        traces: Sequence[Trace],
+        on_results: OnResults,
+        *,
+        is_repeat: bool = False,
     ) -> PendingBatch:
         """Pass operations to the core. `on_results` may be called before this method returns.
 
@@ -139,8 +183,9 @@ class Submitter:
             caller: Determines the fair-queuing share, and the access to parts of large values.
             traces: Each of these gets a span for the batch.
             on_results: Receives the results.
+            is_repeat: The operations belong to an earlier batch, which decides on further repeats.
         """
-        batch = PendingBatch(self._host, ops, on_results)
+        batch = PendingBatch(self._host, ops, on_results, None if is_repeat else (self, caller))
         if why := self._host.why_closed:
             batch.push([rejection(op, ErrorCode.UNAVAILABLE, why) for op in ops])
             return batch
@@ -176,6 +221,10 @@ class Submitter:
 def first_failure(results: Sequence[object]) -> Failure | None:
     """Return the first failure among the results, if there is one."""
     return next((result for result in results if isinstance(result, Failure)), None)
+
+
+def _is_early(failure: Failure) -> bool:
+    return NOT_RESPONDING in failure.message
 
 
 def _span_name(op: Op) -> str:

@@ -9,8 +9,10 @@ admission control as those of a frame. Scans are limited by the core's scan coor
 Invariants:
 - Every request gets exactly one result. A failure is a result, not an exception.
 - A write is reported as not applied only if none of its attempts can have been applied.
-- A request that fails is not retried. Its caller decides whether to try another node. The exception
-  is a conditional call with an uncertain outcome (kvnode.runtime.clients.conditional_calls).
+- A request that fails is not retried. Its caller decides whether to try another node. The
+  exceptions are a conditional call with an uncertain outcome
+  (kvnode.runtime.clients.conditional_calls), and a write that waits for suspected nodes
+  (kvnode.runtime.clients.batches).
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from kvnode.core.constants import NOT_RESPONDING
 from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
@@ -124,7 +125,7 @@ class Forwards:
     def on_suspect(self, op_id: int, op: ForwardOp) -> None:
         """Send a forwarded write to another node too, because the node that has it is suspected."""
         if not op.request.operation.may_forward_twice:
-            self._complete(op_id, op, op.uncertain("it is not responding"))
+            self._complete(op_id, op, op.uncertain(f"it is {NOT_RESPONDING}"))
         elif not self._try_another(op_id, op) and not self._expects_response(op):
             self._ops.wait_for_suspects(op_id, op)
 
@@ -136,7 +137,7 @@ class Forwards:
         if now >= op.request.deadline_us:
             self._complete(op_id, op, op.uncertain("the deadline passed"))
         elif 0 < op.late_until_us <= now and not self._expects_response(op):
-            self._complete(op_id, op, op.uncertain("it is not responding"))
+            self._complete(op_id, op, op.uncertain(f"it is {NOT_RESPONDING}"))
         else:
             self._ops.wake_by(op.request.deadline_us, op_id)
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
+from kvnode.core.constants import NOT_RESPONDING
 from kvnode.core.messages.events import (
     ClientWrite,
     Instant,
@@ -131,7 +132,7 @@ class Replication:
         elif ops.now >= op.deadline_us:
             self._fail(op, "the deadline passed")
         elif 0 < op.late_until_us <= ops.now and op.depends_on_suspects():
-            self._fail(op, "the others are not responding")  # Another coordinator may reach them.
+            self._fail(op, f"the others are {NOT_RESPONDING}")
         else:
             ops.wake_by(op.deadline_us, op.id + len(op.writes) - 1)
 

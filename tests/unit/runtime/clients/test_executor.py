@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvnode.core.constants import NOT_RESPONDING
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.rights import Right, Role, User
@@ -90,6 +91,23 @@ def test_write_that_meets_a_newer_version_is_repeated_once_above_it() -> None:
     assert repeat.write_id != first.write_id
     assert (repeat.key, repeat.operation) == (first.key, first.operation)
     assert host.open_sessions == 0
+
+
+GIVEN_UP = Failure(0, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, f"it is {NOT_RESPONDING}", 0, ())
+
+
+@pytest.mark.parametrize("operation", [Put(b"v"), Delete(), Increment(b"1")])
+def test_write_that_depends_on_a_suspected_node_is_sent_again_unchanged(operation) -> None:
+    host = ScriptedHost(GIVEN_UP, GIVEN_UP, STORED)
+    (result,) = host.execute(Write("", b"k", operation))
+    assert isinstance(result, WriteResult)
+    assert host.writes == 3 * host.writes[:1] and host.open_sessions == 0
+
+
+def test_write_stays_uncertain_if_the_suspected_node_turns_out_to_be_down() -> None:
+    down = Failure(0, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "n2 is down", 0, ())
+    (result,) = ScriptedHost(GIVEN_UP, down).execute(Write("", b"k", Put(b"v")))
+    assert result.outcome is Outcome.UNCERTAIN
 
 
 def test_failure_of_a_restamped_write_is_uncertain() -> None:
