@@ -59,6 +59,7 @@ _WITH_TINY_STORES = (
     "api/test_collections.py",
     "api/test_containers.py",
     "faults/test_anti_entropy.py",
+    "faults/test_cache_outage.py",
     "membership/test_typed_keys_move.py",
     "redis/test_hashes_and_sets.py",
     "redis/test_sorted_sets.py",

@@ -1,7 +1,8 @@
 """A cache with every kind of value outlasts a long outage of one node, in memory and on disk.
 
 The node is away for the middle two thirds of the run. The node in memory is only frozen, so that it
-returns with outdated values.
+returns with outdated values. The nodes on disk have tiny stores, because a memtable of the usual
+size would still be filling when their memory is measured.
 """
 
 import threading
