@@ -17,6 +17,7 @@ from bench.cache_trace import MEAN_BYTES, TINY, KvnodeCache, requests
 from bench.usage import resident_mib
 from kvclient.testing import Cluster
 from tests.support.measurements import report_measurements
+from tests.support.processes import tiny_store
 from tests.support.processes.nodes import until, wait_for_topology
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.workloads.feed_consumer import Consumer
@@ -89,7 +90,7 @@ class Application:
 @pytest.mark.parametrize("store", ["memory", "disk"])
 def test_a_cache_outlasts_an_outage(store):
     settings = f"[limits]\nmemory_store_bytes = {MEMORY}\n" if store == "memory" else ""
-    with Cluster(3, links=False, settings=settings) as nodes:
+    with Cluster(3, links=False, settings=settings, command=tiny_store.COMMAND) as nodes:
         seeds = [nodes.node(name).address for name in ("n1", "n2")]
         with kvclient.Client(seeds, timeout=60) as db:
             db.create_keyspace("cache", max_bytes=LIMIT, evict="lru", feed=600)
