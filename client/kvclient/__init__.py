@@ -81,6 +81,8 @@ from kvclient.results import (
 )
 from kvproto.tls import TLS
 
+__version__ = "0.5.0"
+
 __all__ = [
     "TLS",
     "AsyncClient",

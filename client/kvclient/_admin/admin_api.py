@@ -5,9 +5,11 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 from kvclient._admin import change_requests, outcomes, plans
 from kvclient._admin.confirmations import ChangeResult, make_and_confirm
+from kvclient._admin.existing_keyspaces import create_unless_exists
 from kvclient._admin.plans import Plan
 from kvclient._admin.transfers import Transfers
 from kvclient._calls.connection import Connection
@@ -42,6 +44,7 @@ class AdminApi:
         evict: str | None = None,
         consistency: str | None = None,
         home: str | None = None,
+        exist_ok: bool = False,
         timeout: float | None = None,
     ) -> ChangeResult:
         """Create a keyspace, which can be used as soon as the call returns.
@@ -78,14 +81,20 @@ class AdminApi:
                 "local" a majority in the client's region, and "each" a majority in every region.
                 "local" requires that `resolve` is "newest" or "siblings".
             home: The region in which conditional calls are proposed. Defaults to the first region.
+            exist_ok: Succeed if the keyspace exists, also if another client is creating it at the
+                same time. That needs neither the `admin` right nor a majority of the nodes. The
+                keyspace keeps its settings, which an operator may have altered on purpose; if they
+                differ from those given here, the logger `kvclient` gets a warning.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
         Returns:
-            The change's epoch, and the nodes that have not confirmed it.
+            The change's epoch, and the nodes that have not confirmed it. For a keyspace that
+            existed, the epoch is the current one.
 
         Raises:
-            InvalidRequest: The name or a setting is invalid, or the keyspace already exists.
+            InvalidRequest: The name or a setting is invalid, or the keyspace already exists and
+                `exist_ok` is false.
             PermissionDenied: The user lacks the `admin` right.
             Unavailable: A majority of the nodes could not be reached. Nothing was changed.
             Uncertain: The change may or may not have been made.
@@ -93,17 +102,22 @@ class AdminApi:
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
-        changes = change_requests.creation(
-            wanted,
-            isolate_commands=isolate_commands,
-            feed=feed,
-            flags=notify_keyspace_events,
-            max_bytes=max_bytes,
-            evict=evict,
-            consistency=consistency,
-            home=home,
+        others: dict[str, Any] = {
+            "isolate_commands": isolate_commands,
+            "feed": feed,
+            "flags": notify_keyspace_events,
+            "max_bytes": max_bytes,
+            "evict": evict,
+            "consistency": consistency,
+            "home": home,
+        }
+        changes = change_requests.creation(wanted, **others)
+        if not exist_ok:
+            return self._make(*changes, timeout=timeout)
+        given = change_requests.given_settings(wanted, **others)
+        return self._connection.call(
+            lambda cluster, left_s: create_unless_exists(cluster, changes, given, left_s), timeout
         )
-        return self._make(*changes, timeout=timeout)
 
     def alter_keyspace(
         self,

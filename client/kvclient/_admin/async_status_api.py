@@ -37,6 +37,23 @@ class AsyncStatusApi:
         """
         return self._connection.region
 
+    async def ping(self, *, timeout: float | None = None) -> bool:
+        """Check that a node responds and accepts the client's credentials.
+
+        One node is enough, so this does not show that reads and writes have a quorum.
+
+        Args:
+            timeout: Seconds to wait for a response. Defaults to the client's timeout.
+
+        Returns:
+            True. A failure raises an error.
+
+        Raises:
+            Unavailable: No node responded.
+            Unauthenticated: The cluster rejected the credentials.
+        """
+        return await self._connection.call(lambda cluster, left_s: cluster.ping(left_s), timeout)
+
     async def status(self, *, timeout: float = STATUS_TIMEOUT_S) -> dict[str, Status | None]:
         """Request the status of every node.
 

@@ -8,6 +8,7 @@ ignored in `resolve` and `durability`. A setting that is omitted is left unchang
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 from kvclient._base.ttl import ttl_seconds
 from kvclient._calls import validation
@@ -75,7 +76,14 @@ def creation(
     return [pb.Change(create_keyspace=settings), *isolation, *reporting, *limit, *regions]
 
 
-def alteration(
+def alteration(settings: pb.KeyspaceSettings, **others: Any) -> list[pb.Change]:
+    """Return the changes that alter a keyspace. The arguments are those of `given_settings`."""
+    if changes := given_settings(settings, **others):
+        return changes
+    raise InvalidRequest(f"keyspace {settings.name}: specify at least one setting to change")
+
+
+def given_settings(
     settings: pb.KeyspaceSettings,
     *,
     isolate_commands: bool | None = None,
@@ -86,14 +94,12 @@ def alteration(
     consistency: str | None = None,
     home: str | None = None,
 ) -> list[pb.Change]:
-    """Return the changes that alter a keyspace's settings."""
+    """Return every setting that is not None, as a change of an existing keyspace."""
     changes = [pb.Change(alter_keyspace=settings)] if len(settings.ListFields()) > 1 else []
     changes += _isolation(settings.name, wanted=isolate_commands)
     changes += _feed(settings.name, _whole_seconds("feed", feed), flags)
     changes += _limit(settings.name, _size(max_bytes), _word("evict", evict))
     changes += _regions(settings.name, _word("consistency", consistency), home)
-    if not changes:
-        raise InvalidRequest(f"keyspace {settings.name}: specify at least one setting to change")
     return changes
 
 

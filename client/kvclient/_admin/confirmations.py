@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kvclient._routing.router import Member
-from kvclient._transport.topology_change import make
+from kvclient._transport.topology_change import MadeChange, make
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
 
@@ -62,6 +62,14 @@ async def make_and_confirm(
     before = {member.number for member in cluster.topology.members}
     made = await make(cluster, changes, timeout_s, epoch=epoch)
     members = [member for member in cluster.topology.members if member.number in before]
+    return replace(await confirm(cluster, made, members, deadline), changes=tuple(changes))
+
+
+async def confirm(
+    cluster: ClusterConnection, made: MadeChange, members: Sequence[Member], deadline: float
+) -> ChangeResult:
+    """Wait briefly, and at most until `deadline`, until the members have applied a change."""
+    loop = asyncio.get_running_loop()
     deadline = min(deadline, loop.time() + CONFIRM_S)
     waiting = {member.id: member for member in members}
     peer_states: dict[str, set[str]] = {}
@@ -100,4 +108,4 @@ async def make_and_confirm(
             each.cancel()
         await asyncio.gather(*polls, return_exceptions=True)
     stopped = tuple(node for node in waiting if node in refusing)
-    return ChangeResult(made.epoch, tuple(waiting), stopped, tuple(changes))
+    return ChangeResult(made.epoch, tuple(waiting), stopped)

@@ -38,6 +38,23 @@ class StatusApi:
         """
         return self._connection.region
 
+    def ping(self, *, timeout: float | None = None) -> bool:
+        """Check that a node responds and accepts the client's credentials.
+
+        One node is enough, so this does not show that reads and writes have a quorum.
+
+        Args:
+            timeout: Seconds to wait for a response. Defaults to the client's timeout.
+
+        Returns:
+            True. A failure raises an error.
+
+        Raises:
+            Unavailable: No node responded.
+            Unauthenticated: The cluster rejected the credentials.
+        """
+        return self._connection.call(lambda cluster, left_s: cluster.ping(left_s), timeout)
+
     def status(self, *, timeout: float = STATUS_TIMEOUT_S) -> dict[str, Status | None]:
         """Request the status of every node.
 

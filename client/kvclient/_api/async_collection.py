@@ -36,6 +36,9 @@ class AsyncCollection(AsyncClaims):
         super().__init__(port, name, session)
         self._collection = validation.key_bytes(key)
 
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return aiter(self.keys())
+
     @property
     def key(self) -> bytes:
         """The name of the collection."""

@@ -4,12 +4,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Never, TypeVar, overload
 
 from kvclient._api.async_caching import AsyncCaching
 from kvclient._api.async_conditional import AsyncConditional
 from kvclient._api.async_counters import AsyncCounters
 from kvclient._api.async_expiry import AsyncExpiry
 from kvclient._api.mixins import AsyncItemAccess
+from kvclient._base.advice import hide_catch_alls, wrong_put
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_scan_iterators import AsyncListing, RowT, is_whole
@@ -30,23 +32,56 @@ from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
+DefaultT = TypeVar("DefaultT")
+
 
 class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, AsyncItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
+    def __repr__(self) -> str:
+        within = f" collection={self._collection!r}" if self._collection else ""
+        where = self._connection.describe()
+        return f"<{type(self).__name__} keyspace={self._name!r}{within} {where}>"
+
+    @overload
     async def get(
         self,
         key: Key,
+        default: None = None,
         *,
         merge: Merge | None = None,
         r: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
-    ) -> bytes | None:
+    ) -> bytes | None: ...
+
+    @overload
+    async def get(
+        self,
+        key: Key,
+        default: DefaultT,
+        *,
+        merge: Merge | None = None,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> bytes | DefaultT: ...
+
+    async def get(
+        self,
+        key: Key,
+        default: DefaultT | None = None,
+        *,
+        merge: Merge | None = None,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> bytes | DefaultT | None:
         """Read the value of a key.
 
         Args:
             key: The key, as str or bytes.
+            default: The result if the key is absent.
             merge: Combines concurrent values, as for `update`. With it, the result includes every
                 sibling instead of only the winner. Nothing is written.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -55,7 +90,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
                 timeout.
 
         Returns:
-            The value, or None if the key is absent.
+            The value, or `default` if the key is absent.
 
         Raises:
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`, and
@@ -66,7 +101,8 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             self._name, key, r, consistency=consistency, collection=self._collection
         )
         await self._connection.finish(operation, timeout, self._session)
-        return responses.value_of(operation) if merge is None else merged_value(operation, merge)
+        value = responses.value_of(operation) if merge is None else merged_value(operation, merge)
+        return default if value is None else value
 
     async def get_record(
         self,
@@ -153,17 +189,19 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             else:
                 await self._connection.finish_all_stored(step, timeout, None)
 
-    async def put(
+    @hide_catch_alls
+    async def put(  # noqa: D417 -- the catch-all parameters are hidden
         self,
         key: Key,
         value: Value,
-        *,
+        *extra: Never,
         ttl: TTL = None,
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> WriteResult:
         """Store a value, and return once w replicas have acknowledged it.
 
@@ -190,6 +228,8 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
+        if extra or unknown:
+            raise wrong_put(unknown)
         operation = validation.put(
             self._name,
             key,

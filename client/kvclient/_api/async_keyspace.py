@@ -3,7 +3,7 @@
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
@@ -46,6 +46,9 @@ class AsyncKeyspace(
         self, request: pb.ChangesRequest, timeout: float | None
     ) -> ChangePage[bytes, bytes]:
         return await read_page(self._connection, request, timeout)
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return aiter(self.keys())
 
     def collection(self, key: Key) -> AsyncCollection:
         """Return a collection: a named, ordered set of keys that are stored in one partition.

@@ -37,8 +37,8 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
     `close` or `with`; a program that is about to exit does not have to.
 
     Keyspaces and collections of this client also support `db[key]` (KeyError if the key is absent),
-    `db[key] = value`, `del db[key]` and `key in db`. Every call raises TypeError for an argument of
-    the wrong type, and RuntimeError once the client is closed.
+    `db[key] = value`, `del db[key]`, `key in db` and `for key in db`. Every call raises TypeError
+    for an argument of the wrong type, and RuntimeError once the client is closed.
 
     Args:
         seeds: The addresses of one or more nodes: "host:port", a comma-separated list, or an

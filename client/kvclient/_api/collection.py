@@ -37,6 +37,9 @@ class Collection(Claims):
         super().__init__(port, name, session)
         self._collection = validation.key_bytes(key)
 
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.keys())
+
     @property
     def key(self) -> bytes:
         """The name of the collection."""

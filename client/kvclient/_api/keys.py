@@ -5,12 +5,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from typing import Never, TypeVar, overload
 
 from kvclient._api.caching import Caching
 from kvclient._api.conditional import Conditional
 from kvclient._api.counters import Counters
 from kvclient._api.expiry import Expiry
 from kvclient._api.mixins import ItemAccess
+from kvclient._base.advice import hide_catch_alls, wrong_put
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import BatchResults
@@ -31,23 +33,56 @@ from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
+DefaultT = TypeVar("DefaultT")
+
 
 class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
+    def __repr__(self) -> str:
+        within = f" collection={self._collection!r}" if self._collection else ""
+        where = self._connection.describe()
+        return f"<{type(self).__name__} keyspace={self._name!r}{within} {where}>"
+
+    @overload
     def get(
         self,
         key: Key,
+        default: None = None,
         *,
         merge: Merge | None = None,
         r: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
-    ) -> bytes | None:
+    ) -> bytes | None: ...
+
+    @overload
+    def get(
+        self,
+        key: Key,
+        default: DefaultT,
+        *,
+        merge: Merge | None = None,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> bytes | DefaultT: ...
+
+    def get(
+        self,
+        key: Key,
+        default: DefaultT | None = None,
+        *,
+        merge: Merge | None = None,
+        r: int | None = None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> bytes | DefaultT | None:
         """Read the value of a key.
 
         Args:
             key: The key, as str or bytes.
+            default: The result if the key is absent.
             merge: Combines concurrent values, as for `update`. With it, the result includes every
                 sibling instead of only the winner. Nothing is written.
             r: Replicas that must answer. Defaults to the keyspace's r.
@@ -56,7 +91,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
                 timeout.
 
         Returns:
-            The value, or None if the key is absent.
+            The value, or `default` if the key is absent.
 
         Raises:
             MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`, and
@@ -67,7 +102,8 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             self._name, key, r, consistency=consistency, collection=self._collection
         )
         self._connection.finish(operation, timeout, self._session)
-        return responses.value_of(operation) if merge is None else merged_value(operation, merge)
+        value = responses.value_of(operation) if merge is None else merged_value(operation, merge)
+        return default if value is None else value
 
     def get_record(
         self,
@@ -154,17 +190,19 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             else:
                 self._connection.finish_all_stored(step, timeout, None)
 
-    def put(
+    @hide_catch_alls
+    def put(  # noqa: D417 -- the catch-all parameters are hidden
         self,
         key: Key,
         value: Value,
-        *,
+        *extra: Never,
         ttl: TTL = None,
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> WriteResult:
         """Store a value, and return once w replicas have acknowledged it.
 
@@ -191,6 +229,8 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
+        if extra or unknown:
+            raise wrong_put(unknown)
         operation = validation.put(
             self._name,
             key,

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from kvclient._api.collection import Collection, TypedCollection
@@ -45,6 +45,9 @@ class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAcc
         self, request: pb.ChangesRequest, timeout: float | None
     ) -> ChangePage[bytes, bytes]:
         return read_page(self._connection, request, timeout)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.keys())
 
     def collection(self, key: Key) -> Collection:
         """Return a collection: a named, ordered set of keys that are stored in one partition.

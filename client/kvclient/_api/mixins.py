@@ -1,7 +1,7 @@
 """Methods that only one of the two clients has.
 
-Each mixin has a sync and an async version, of which one is empty. The async API inherits from the
-async version, so the sync API that is generated from it inherits from the sync version.
+Each mixin has a sync and an async version, of which one adds no method. The async API inherits from
+the async version, so the sync API that is generated from it inherits from the sync version.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic
 
+from kvclient._base.advice import Advice, AsyncAdvice
 from kvclient._calls import responses, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.connection import Connection
@@ -19,7 +20,7 @@ from kvclient._calls.validation import Key, Value
 from kvclient._routing.kinds import PEEK
 
 
-class ItemAccess(KeyspaceView[Connection]):
+class ItemAccess(KeyspaceView[Connection], Advice):
     """Adds `db[key]`, `db[key] = value`, `del db[key]` and `key in db`."""
 
     get: Callable[..., bytes | None]
@@ -49,13 +50,13 @@ class ItemAccess(KeyspaceView[Connection]):
         return responses.is_found(operation)
 
 
-class AsyncItemAccess:
+class AsyncItemAccess(AsyncAdvice):
     """Empty async counterpart of `ItemAccess`: `db[key] = value`, `del` and `in` cannot be
     awaited.
     """
 
 
-class TypedItemAccess(Generic[T]):
+class TypedItemAccess(Advice, Generic[T]):
     """Adds dict-style access (`view[key]`, `del`, `in`) to a typed view."""
 
     _raw: ItemAccess
@@ -77,7 +78,7 @@ class TypedItemAccess(Generic[T]):
         return key in self._raw
 
 
-class AsyncTypedItemAccess(Generic[T]):
+class AsyncTypedItemAccess(AsyncAdvice, Generic[T]):
     """Empty async counterpart of `TypedItemAccess`: `view[key] = value`, `del` and `in` cannot be
     awaited.
     """

@@ -85,6 +85,11 @@ class AsyncConnection(AsyncConnectionBase):
         self._connecting.is_closed = was_closed
 
     @property
+    def is_closed(self) -> bool:
+        """Whether the client has been closed."""
+        return self._connecting.is_closed
+
+    @property
     def cluster(self) -> ClusterConnection | None:
         """The cluster connection, or None before the client has connected."""
         return self._connecting.cluster

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
 from typing import Generic, Self, TypeVar
 
+from kvclient._base.advice import AsyncLoopAdvice
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition
 from kvclient.errors import MultipleValues
@@ -46,7 +47,7 @@ class _Pass:
             )
 
 
-class AsyncListing(AsyncIterator[RowT], Generic[RowT]):
+class AsyncListing(AsyncLoopAdvice, AsyncIterator[RowT], Generic[RowT]):
     """A one-pass iterator over the results of a scan: `async for row in listing`.
 
     It requests each page when it is needed, and holds one page in memory.

@@ -88,9 +88,14 @@ class Connection(ConnectionBase):
         self._shared = SharedBatchState()
         self.claim_cursors = ClaimCursors()
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the client has been closed."""
+        return not (self._closer.alive or self._is_inherited)
+
     def require_open(self) -> None:
         """Raise RuntimeError if the client is closed."""
-        if not (self._closer.alive or self._is_inherited):
+        if self.is_closed:
             raise RuntimeError(CLOSED)
 
     def opened(self, timeout_s: float) -> float:

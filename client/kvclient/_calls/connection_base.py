@@ -21,6 +21,7 @@ from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
+from kvproto.tls import TLS
 
 LEAST_S = 0.001
 """The minimum timeout of a request in seconds, used when the call's deadline has nearly passed."""
@@ -41,6 +42,20 @@ class ConnectionBase(ForkAware, ABC):
 
     timeout_s: float
     bounds: Bounds
+    _seeds: tuple[str, ...]
+    _tls: TLS | None
+
+    @property
+    @abstractmethod
+    def is_closed(self) -> bool:
+        """Whether the client has been closed."""
+
+    def describe(self) -> str:
+        """Return the seeds, the login without its password, and the state, for a `repr`."""
+        words = [f"seeds={','.join(self._seeds)!r}"]
+        if self._tls is not None:
+            words.append("tls" if self._tls.user is None else f"tls user={self._tls.user!r}")
+        return " ".join([*words, "closed"] if self.is_closed else words)
 
     @property
     @abstractmethod

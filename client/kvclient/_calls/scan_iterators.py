@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from typing import Generic, Self, TypeVar
 
+from kvclient._base.advice import LoopAdvice
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition
 from kvclient.errors import MultipleValues
@@ -48,7 +49,7 @@ class _Pass:
             )
 
 
-class Listing(Iterator[RowT], Generic[RowT]):
+class Listing(LoopAdvice, Iterator[RowT], Generic[RowT]):
     """A one-pass iterator over the results of a scan: `for row in listing`.
 
     It requests each page when it is needed, and holds one page in memory.

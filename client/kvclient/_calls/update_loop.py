@@ -217,8 +217,6 @@ def _latest_expiry(read: Operation) -> ExpiresAt | None:
 
 
 def _stored(value: Value | None) -> bytes | None:
-    if isinstance(value, dict | list):
-        raise TypeError(f"value must be bytes, got {type(value).__name__}: use db.as_json()")
     return None if value is None else validation.value_bytes(value)
 
 

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import repeat
 from typing import Any, TypeAlias, cast
 
+from kvclient._base.advice import wrong_key, wrong_value
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
@@ -229,7 +230,7 @@ def _name_of(collection: bytes, key: Key) -> Name:
     elif isinstance(key, bytes):
         raw = key
     else:
-        raise TypeError(f"key must be str or bytes, got {type(key).__name__}")
+        raise wrong_key(key)
     if not 1 <= len(raw) <= KEY_BYTES:
         raise InvalidRequest(f"key must be 1 to {KEY_BYTES:,} bytes, got {len(raw):,}")
     if not collection:
@@ -254,7 +255,7 @@ def _require_value(value: Value) -> None:
     """Raise TypeError if a value is not bytes-like, or InvalidRequest if it is too large."""
     # A tuple is faster than a union, which would be built on every call.
     if not isinstance(value, (bytes, bytearray, memoryview)):
-        raise TypeError(f"value must be bytes, got {type(value).__name__}")
+        raise wrong_value(value)
     size = value.nbytes if isinstance(value, memoryview) else len(value)
     if size > VALUE_BYTES:
         raise InvalidRequest(f"value must be at most {VALUE_BYTES:,} bytes, got {size:,}")

@@ -457,14 +457,25 @@ class ClusterConnection:
             self._next_loss_warning_at = self._loop.time() + LOSSES_S
             log.warning("seen_writes_are_gone", extra={"keyspace": operation.keyspace})
 
-    async def refresh(self, timeout_s: float) -> None:
-        """Fetch the topology from all members, and apply the newest."""
+    async def ping(self, timeout_s: float) -> bool:
+        """Return True once any member or seed has sent its topology, or raise KVError."""
+
+        async def fetch(address: str, left_s: float) -> bytes:
+            return await self.unary.fetch(address, "GetTopology", timeout_s=left_s)
+
+        addresses = dict.fromkeys((*self.seeds, *(each.address for each in self.topology.members)))
+        await self._first(addresses, fetch, timeout_s)
+        return True
+
+    async def refresh(self, timeout_s: float) -> bool:
+        """Fetch the topology from all members, and apply the newest. Return whether any sent it."""
         request = pb.GetTopologyRequest()
         answers = await self.call_members(
             "GetTopology", request, pb.Topology, timeout_s, skips_down=True
         )
         known = [answer for answer in answers.values() if answer is not None]
         self.on_topology(max(known, key=lambda each: each.epoch, default=pb.Topology()))
+        return bool(known)
 
     async def conflicts(self, keyspace: str, state: str, timeout_s: float) -> list[Conflict]:
         """Return the conflicts of all nodes that respond, with unresolved conflicts first.

@@ -246,6 +246,7 @@ def _apply_keyspace_change(topology: Topology, change: KeyspaceChange, epoch: in
 
 def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: int) -> Topology:
     if topology.keyspace(name) is not None:
+        # Clients recognize this text, for `exist_ok`.
         raise InvalidChange(f"keyspace {name} already exists")
     if not (name.isprintable() and 1 <= len(name.encode()) <= KEYSPACE_NAME_BYTES_MAX):
         most = KEYSPACE_NAME_BYTES_MAX

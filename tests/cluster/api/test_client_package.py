@@ -75,6 +75,11 @@ def test_the_client_wheel_shares_no_path_with_the_servers_wheel(wheel):
     assert {f"kvclient-packages/{each}/py.typed" for each in ("kvclient", "kvproto")} <= names
 
 
+def test_the_client_alone_reports_the_servers_version(run_python):
+    done = run_python("import kvclient; print(kvclient.__version__)")
+    assert done.stdout.strip() == kvnode.__version__
+
+
 def install_lower_bounds(target):
     pins = [each.partition(",")[0].replace(">=", "==") for each in DEPENDENCIES.values()]
     options = ["--no-cache-dir", "--no-compile", "--only-binary=:all:", "--retries=1"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from collections.abc import Callable
@@ -38,6 +39,60 @@ def test_keyspace_can_be_created_used_altered_and_dropped(trio: Nodes) -> None:
             with pytest.raises(kvclient.UnknownKeyspace):
                 call()
         assert db.get("k") is None
+
+
+def test_workers_on_different_nodes_can_all_create_the_same_keyspace(trio: Nodes) -> None:
+    nodes = ["n1", "n2", "n3"] * 2
+    barrier = threading.Barrier(len(nodes), timeout=120)
+
+    def work(node: str) -> int:
+        with trio.client(node, timeout=60) as db:
+            # A client sends a change to a node that it is connected to, which is now its seed.
+            barrier.wait()
+            made = db.create_keyspace("raced", resolve="newest", exist_ok=True)
+            db.keyspace("raced").put(node, b"v")
+            return len(made.changes)
+
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        assert sum(pool.map(work, nodes)) == 1
+    with trio.client(timeout=60) as db:
+        assert sorted(db.keyspace("raced")) == [b"n1", b"n2", b"n3"]
+        db.drop_keyspace("raced")
+
+
+def test_exist_ok_keeps_other_settings_and_notices_a_drop(trio: Nodes, caplog) -> None:
+    settings = {"ttl": 60, "sloppy": False, "isolate_commands": False, "max_bytes": "5MB"}
+    with trio.client(timeout=60) as db, trio.client(timeout=60) as other:
+        other.create_keyspace("kept", **settings)
+        db.create_keyspace("kept", **settings, exist_ok=True)
+        assert "keyspace_differs" not in caplog.text
+        db.create_keyspace("kept", ttl=5, isolate_commands=True, exist_ok=True)
+        assert "ttl_ms is 60000, not 5000; isolate_commands is False" in caplog.text
+        other.drop_keyspace("kept")
+        with pytest.raises(kvclient.InvalidRequest):
+            db.create_keyspace("kept", n=9, exist_ok=True)
+        db.create_keyspace("kept", ttl=5, exist_ok=True)
+        assert db.topology.keyspaces["kept"].ttl_ms == 5_000
+        db.drop_keyspace("kept")
+
+
+def test_both_clients_iterate_over_keyspaces_and_collections(trio: Nodes) -> None:
+    async def keys() -> list[list[bytes]]:
+        async with kvclient.AsyncClient(
+            f"kvnode://{trio.node('n1').address}/loop", timeout=60
+        ) as db:
+            assert await db.ping()
+            return [[key async for key in each] for each in (db, db.collection("c"))]
+
+    with trio.client(timeout=60) as db:
+        db.create_keyspace("loop")
+        loop = db.keyspace("loop")
+        loop["k"] = loop.collection("c")["entry"] = b"v"
+        assert (
+            [list(loop), list(loop.collection("c"))] == [[b"k"], [b"entry"]] == asyncio.run(keys())
+        )
+        assert dict(loop) == {b"k": b"v"}
+        db.drop_keyspace("loop")
 
 
 def test_recreated_keyspace_has_no_data_from_the_dropped_one(trio: Nodes) -> None:

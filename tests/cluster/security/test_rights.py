@@ -9,12 +9,14 @@ import subprocess
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from urllib.parse import quote
 
 import pytest
 
 import kvclient
 from kvclient import Right
 from kvclient.testing import Cluster
+from kvnode.cli.main import main
 from kvproto import kv_pb2 as pb
 from kvproto.parts import Card
 from tests.support.clients.callers import CLUSTER, KV, PASSWORD, Caller, client_of, large_value
@@ -64,6 +66,21 @@ def store(cluster: Cluster, user: str, records: dict[bytes, bytes]) -> None:
     with Caller(cluster, user) as caller:
         for key, value in records.items():
             assert caller.call(KV + "Put", pb.PutRequest(key=key, value=value)).code == "OK"
+
+
+def test_a_url_logs_in_a_client_and_a_command(secured, monkeypatch, capfd):
+    login = f"bob:{quote(PASSWORD, safe='')}"
+    url = f"kvnode://{login}@{secured.seeds}?tls={quote(str(secured.directory))}/certs&timeout=60"
+    monkeypatch.delenv("KVNODE_CERTS")
+    monkeypatch.setenv("KVNODE_URL", url)
+    with kvclient.Client() as db:
+        assert db.ping()
+        db.create_keyspace("default", exist_ok=True)  # Bob has no `admin` right.
+        db.put("bob:url", b"by url")
+    assert main(["get", "bob:url"]) == 0
+    assert main(["get", "ann:url"]) == 1
+    output = capfd.readouterr()
+    assert "by url" in output.out and "permission denied" in output.err
 
 
 # ---- cursors ------------------------------------------------------------------------------------

@@ -306,7 +306,7 @@ def test_an_atexit_handler_can_use_the_client(cluster: FakeCluster, closes: bool
 def test_a_call_during_interpreter_shutdown_raises_instead_of_hanging(cluster: FakeCluster) -> None:
     began = time.monotonic()
     assert run_program(DELETED.format(seeds=cluster.seeds)) == (0, "too late: True\n", "")
-    a_timeout_s = kvclient._api.async_client.DEFAULT_TIMEOUT_S + loop_thread.GRACE_S
+    a_timeout_s = kvclient._calls.keyspace_view.DEFAULT_TIMEOUT_S + loop_thread.GRACE_S
     soak_bound("seconds until the program ends", time.monotonic() - began, at_most=a_timeout_s)
 
 

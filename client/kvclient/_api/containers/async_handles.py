@@ -6,13 +6,14 @@ annotations of the class that defines them.
 
 from __future__ import annotations
 
-from typing import Generic
+from typing import Generic, Never
 
 from kvclient._api.async_commands import AsyncCommands
 from kvclient._api.containers.async_hashes import AsyncRemoteHash
 from kvclient._api.containers.async_lists import AsyncRemoteList
 from kvclient._api.containers.async_sets import AsyncRemoteHyperLogLog, AsyncRemoteSet
 from kvclient._api.containers.async_sorted_sets import AsyncRemoteSortedSet
+from kvclient._base.advice import hide_catch_alls
 from kvclient._calls.members import Codec, K, V
 from kvclient._calls.validation import Key
 
@@ -41,7 +42,8 @@ class AsyncHandles(Generic[K, V]):
         """
         return AsyncRemoteHash(self._commands, key, self._codec)
 
-    def set(self, key: Key) -> AsyncRemoteSet[K]:
+    @hide_catch_alls
+    def set(self, key: Key, *extra: Never, **unknown: Never) -> AsyncRemoteSet[K]:  # noqa: D417
         """Return a set. It is created by its first write.
 
         Args:
@@ -53,6 +55,11 @@ class AsyncHandles(Generic[K, V]):
         Raises:
             InvalidRequest: The key is empty or too long.
         """
+        if extra or unknown:
+            raise TypeError(
+                "set(key) returns a set of members: to store a value, use put(key, value), "
+                "with ttl=seconds if it should expire"
+            )
         return AsyncRemoteSet(self._commands, key, self._codec)
 
     def sorted_set(self, key: Key) -> AsyncRemoteSortedSet[K]:

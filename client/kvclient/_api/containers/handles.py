@@ -8,13 +8,14 @@ annotations of the class that defines them.
 
 from __future__ import annotations
 
-from typing import Generic
+from typing import Generic, Never
 
 from kvclient._api.commands import Commands
 from kvclient._api.containers.hashes import RemoteHash
 from kvclient._api.containers.lists import RemoteList
 from kvclient._api.containers.sets import RemoteHyperLogLog, RemoteSet
 from kvclient._api.containers.sorted_sets import RemoteSortedSet
+from kvclient._base.advice import hide_catch_alls
 from kvclient._calls.members import Codec, K, V
 from kvclient._calls.validation import Key
 
@@ -43,7 +44,8 @@ class Handles(Generic[K, V]):
         """
         return RemoteHash(self._commands, key, self._codec)
 
-    def set(self, key: Key) -> RemoteSet[K]:
+    @hide_catch_alls
+    def set(self, key: Key, *extra: Never, **unknown: Never) -> RemoteSet[K]:  # noqa: D417
         """Return a set. It is created by its first write.
 
         Args:
@@ -55,6 +57,11 @@ class Handles(Generic[K, V]):
         Raises:
             InvalidRequest: The key is empty or too long.
         """
+        if extra or unknown:
+            raise TypeError(
+                "set(key) returns a set of members: to store a value, use put(key, value), "
+                "with ttl=seconds if it should expire"
+            )
         return RemoteSet(self._commands, key, self._codec)
 
     def sorted_set(self, key: Key) -> RemoteSortedSet[K]:

@@ -88,7 +88,7 @@ def test_a_view_accepts_every_argument_of_the_method_that_it_wraps(name):
     view = getattr(kvclient, name.replace("Key", "TypedKey").replace("Coll", "TypedColl"))
     for method in (each for each in dir(view) if not each.startswith("_")):
         wrapped, own = (inspect.signature(getattr(x, method)).parameters for x in (raw, view))
-        assert [each for each in own if each != "default"] == list(wrapped)
+        assert [each for each in own if each != "default" or each in wrapped] == list(wrapped)
 
 
 def test_delete_many_deletes_each_key_and_accepts_absent_ones(db):

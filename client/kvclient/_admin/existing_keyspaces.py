@@ -1,0 +1,75 @@
+"""Creates a keyspace unless it exists, while other clients may be doing the same.
+
+Invariants:
+- A keyspace counts as existing only if a node has reported it during the call.
+- Whoever created the keyspace, the call waits for the nodes to learn of it.
+- An existing keyspace is never changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from kvclient._admin.confirmations import ChangeResult, confirm, make_and_confirm
+from kvclient._routing.router import KeyspaceSettings
+from kvclient._transport.topology_change import LAST_S, MadeChange
+from kvclient.errors import InvalidRequest, Unavailable
+from kvproto import kv_pb2 as pb
+
+if TYPE_CHECKING:
+    from kvclient._transport.cluster_connection import ClusterConnection
+
+_EXISTS = ("already exists", "exists already")
+"""How a node's refusal to create an existing keyspace ends. The second text is that of 0.2.0."""
+_REFRESH_SHARE = 0.25
+"""The share of the remaining time for which an unresponsive node can delay the first check."""
+
+log = logging.getLogger("kvclient")
+
+
+async def create_unless_exists(
+    cluster: ClusterConnection,
+    creation: Sequence[pb.Change],
+    given: Sequence[pb.Change],
+    timeout_s: float,
+) -> ChangeResult:
+    """Apply `creation` unless its keyspace exists, and otherwise compare that with `given`."""
+    loop = asyncio.get_running_loop()
+    deadline, name = loop.time() + timeout_s, creation[0].create_keyspace.name
+    while True:
+        is_fresh = await cluster.refresh(_REFRESH_SHARE * (deadline - loop.time()))
+        known, left_s = cluster.topology, deadline - loop.time()
+        if is_fresh and name in known.keyspaces:
+            if differences := "; ".join(_differences(known.keyspaces[name], given)):
+                log.warning(
+                    "keyspace_differs: keyspace %s exists and keeps its settings: %s",
+                    name,
+                    differences,
+                    extra={"keyspace": name},
+                )
+            made = MadeChange(known.epoch, has_ended_login=False)
+            return await confirm(cluster, made, known.members, deadline)
+        try:
+            return await make_and_confirm(cluster, creation, left_s)
+        except InvalidRequest as refusal:
+            if not str(refusal).endswith(_EXISTS):
+                raise
+        if deadline - loop.time() < 2 * LAST_S:
+            raise Unavailable(f"keyspace {name} exists, but no node has sent its settings in time")
+        await asyncio.sleep(LAST_S / 4)
+
+
+def _differences(actual: KeyspaceSettings, given: Sequence[pb.Change]) -> Iterator[str]:
+    for change in given:
+        ((_, settings),) = change.ListFields()
+        wanted = {field.name: value for field, value in settings.ListFields()}
+        if change.HasField("set_isolation"):  # ListFields omits this field if it is false.
+            wanted["isolate_commands"] = settings.isolate_commands
+        for setting, value in wanted.items():
+            now = getattr(actual, "is_sloppy" if setting == "sloppy" else setting)
+            is_flags = setting == "notify_keyspace_events"
+            if set(now) != set(value) if is_flags else now != value:
+                yield f"{setting} is {now!r}, not {value!r}"

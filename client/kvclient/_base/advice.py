@@ -1,0 +1,140 @@
+"""Errors that say what to write instead of a habit from dict, redis-py or boto3.
+
+Nothing here adds to the API: `hasattr` is false for the names in the table, and type checkers see
+none of the special methods, so they still report each of these mistakes.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+_INSTEAD = {
+    "setex psetex put_item put_object": "put(key, value, ttl=seconds)",
+    "setnx add setdefault": "put_if(key, value, absent=True), or get_or_set(key, compute)",
+    "get_item get_object": "get(key)",
+    "remove unlink pop getdel delete_item delete_object": "delete(key), which returns no value",
+    "mget batch_get_item": "get_many(keys)",
+    "mset set_many batch_writer batch_write_item": "put_many({key: value})",
+    "pipeline": "put_many(items), get_many(keys) or run_commands(commands)",
+    "exists has_key contains": "get(key), which returns None for an absent key",
+    "expire pexpire expireat persist": "touch(key, ttl=seconds), with math.inf for no expiry",
+    "pttl": "ttl(key), which returns seconds",
+    "incrby decrby increment": "incr(key, by) or decr(key, by)",
+    "scan scan_iter values query": "keys(prefix=...) or items(prefix=...)",
+    "dbsize size": "count()",
+    "clear flushdb flushall": "delete_many(keys), or drop_keyspace(name)",
+    "select Table": "keyspace(name)",
+    "create_table": "create_keyspace(name, exist_ok=True)",
+    "hset hget hgetall hdel hmget hmset hincrby": "hash(key), as in hash(key).put(field, value)",
+    "sadd srem smembers sismember": "set(key), as in set(key).add(member)",
+    "lpush rpush lpop rpop lrange llen": "list(key), as in list(key).append(value)",
+    "zadd zrem zrange zscore zincrby": "sorted_set(key), as in sorted_set(key).put(member, score)",
+    "execute_command": "run_commands([(name, *arguments)])",
+    "aclose": "close()",
+}
+_PUT_OPTIONS = {
+    "ex px expire expires": "ttl=, in seconds",
+    "exat pxat": "ttl=kvclient.ExpiresAt(milliseconds)",
+    "keepttl": "keep_ttl=True",
+    "nx": "put_if(key, value, absent=True)",
+    "xx": "put_if(key, value, present=True)",
+}
+
+
+def _look_up(table: Mapping[str, str], name: str) -> str:
+    return next((advice for names, advice in table.items() if name in names.split()), "")
+
+
+def refusal(message: str) -> Callable[..., NoReturn]:
+    """Return a special method that raises TypeError."""
+
+    def refuse(*_: object) -> NoReturn:
+        raise TypeError(message)
+
+    return refuse
+
+
+def hide_catch_alls(function: FunctionT) -> FunctionT:
+    """Remove `*args` and `**kwargs` from the signature that help() and the manual show.
+
+    A method has them only to explain a wrong call, and annotates them with `Never`. Unlike a
+    wrapper, they add no function call to a correct call.
+    """
+    found = inspect.signature(function)
+    kept = [x for x in found.parameters.values() if x.kind not in (x.VAR_POSITIONAL, x.VAR_KEYWORD)]
+    vars(function)["__signature__"] = found.replace(parameters=kept)
+    return function
+
+
+def wrong_put(options: Mapping[str, object]) -> TypeError:
+    """Return the error for a `put` with unknown options, or else with a third argument."""
+    if not options:
+        return TypeError("put() takes a key and a value: pass a TTL as ttl=seconds")
+    name = next(iter(options))
+    message = f"put() got an unexpected keyword argument {name!r}"
+    advice = _look_up(_PUT_OPTIONS, name)
+    return TypeError(f"{message}: use {advice}" if advice else message)
+
+
+def wrong_value(value: object) -> TypeError:
+    """Return the error for a value that is not bytes."""
+    advice = ""
+    if inspect.isawaitable(value):
+        advice = ": `await` the call that returns it"
+    elif isinstance(value, str):
+        advice = ": use db.as_text() to store text, or pass value.encode()"
+    elif isinstance(value, dict | list | tuple | int | float):
+        advice = ": use db.as_json()"
+    elif is_dataclass(value) or hasattr(value, "model_dump"):
+        advice = f": use db.as_model({type(value).__name__})"
+    return TypeError(f"value must be bytes, got {type(value).__name__}{advice}")
+
+
+def wrong_key(key: object) -> TypeError:
+    """Return the error for a key that is neither str nor bytes."""
+    advice = ": `await` the call that returns it" if inspect.isawaitable(key) else ""
+    return TypeError(f"key must be str or bytes, got {type(key).__name__}{advice}")
+
+
+class Advice:
+    """Explains unknown methods and `len` on a keyspace, a collection or a view."""
+
+    if not TYPE_CHECKING:
+        __len__ = refusal("len() would scan all keys: use count() if you want that")
+
+        def __bool__(self) -> bool:
+            return True
+
+        def __getattr__(self, name: str) -> object:
+            if advice := _look_up(_INSTEAD, name):
+                # Without a name, the traceback suggests no method that merely looks similar.
+                message = f"{type(self).__name__!r} object has no attribute {name!r}: use {advice}"
+                raise AttributeError(message, name=None)
+            # Repeat the lookup, so that an AttributeError from within a property is not masked.
+            return object.__getattribute__(self, name)
+
+
+class LoopAdvice:
+    """Empty sync counterpart of `AsyncLoopAdvice`."""
+
+
+class AsyncLoopAdvice:
+    """Explains a plain `for` over something that needs `async for`."""
+
+    if not TYPE_CHECKING:
+        __iter__ = refusal("the asyncio client needs `async for`, as in [x async for x in ...]")
+
+
+class AsyncAdvice(Advice, AsyncLoopAdvice):
+    """Also explains the operators that the asyncio client lacks, because they cannot be awaited."""
+
+    if not TYPE_CHECKING:
+        __getitem__ = refusal("db[key] cannot be awaited: use `await db.get(key)`")
+        __setitem__ = refusal("db[key] = value cannot be awaited: use `await db.put(key, value)`")
+        __delitem__ = refusal("del db[key] cannot be awaited: use `await db.delete(key)`")
+        __contains__ = refusal("`in` cannot be awaited: use `await db.get(key) is not None`")

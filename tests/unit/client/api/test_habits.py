@@ -1,0 +1,107 @@
+"""What users of dict, redis-py and boto3 try first works, or the error says what to write."""
+
+import asyncio
+import operator
+import re
+from dataclasses import make_dataclass
+
+import pytest
+
+import kvclient
+import kvnode
+from kvclient._base import advice
+from tests.support.certificates import Authority
+
+
+def test_get_returns_the_default_only_for_an_absent_key(db):
+    db["empty"] = b""
+    assert (db.get("empty", b"x"), db.get("no", b"x"), db.get("no", default=0)) == (b"", b"x", 0)
+
+
+def test_ping_needs_one_node(db, cluster):
+    for name in ("n1", "n2"):
+        cluster.node(name).kill()
+    assert db.ping(timeout=60) is True
+    cluster.node("n3").kill()
+    with pytest.raises(kvclient.Unavailable):
+        db.ping()
+
+
+def test_exist_ok_does_not_rely_on_the_topology_of_an_unreachable_cluster(db, cluster):
+    for name in ("n1", "n2", "n3"):
+        cluster.node(name).kill()
+    with pytest.raises((kvclient.Unavailable, kvclient.Uncertain)):
+        db.create_keyspace("default", exist_ok=True, timeout=0.3)
+
+
+def test_the_client_has_the_servers_version():
+    assert kvclient.__version__ == kvnode.__version__
+
+
+def test_repr_shows_the_cluster_and_the_state_but_no_password(db, cluster, tmp_path):
+    Authority(tmp_path)
+    secured = kvclient.AsyncClient(f"kvnode://shop:secret@127.0.0.1:1/carts?tls={tmp_path}")
+    assert repr(secured) == "<AsyncClient keyspace='carts' seeds='127.0.0.1:1' tls user='shop'>"
+    assert "collection=b'c'" in repr(db.collection("c"))
+    db.close()
+    assert repr(db) == f"<Client keyspace='default' seeds='{cluster.seeds}' closed>"
+
+
+@pytest.mark.parametrize(
+    ("attempt", "instead"),
+    [
+        (lambda db: db.set("k", b"v"), "put(key, value)"),
+        (lambda db: db.as_text().set("k", "v", ex=1), "with ttl="),
+        (lambda db: db.put("k", "text"), "as_text()"),
+        (lambda db: db.put_many({"k": {}}), "as_json()"),
+        (lambda db: db.put("k", make_dataclass("Order", [])()), "as_model(Order)"),
+        (lambda db: db.put("k", b"v", ex=1), "ttl="),
+        (lambda db: db.put("k", b"v", 60), "ttl=seconds"),
+        (lambda db: db.put("k", b"v", nx=True), "absent=True"),
+        (lambda db: db.put("k", b"v", tll=1), "'tll'"),
+        (len, "count()"),
+    ],
+)
+def test_a_wrong_call_says_what_to_write_and_writes_nothing(db, attempt, instead):
+    with pytest.raises(TypeError, match=re.escape(instead)):
+        attempt(db)
+    assert db.get("k") is None
+
+
+def test_advice_is_for_absent_methods_and_names_existing_ones(db):
+    other = kvclient.AsyncClient("127.0.0.1:1")
+    for handle in (db, db.as_json(), db.collection("c"), other, other.as_text()):
+        assert handle
+        for names, instead in advice._INSTEAD.items():
+            for name in names.split():
+                with pytest.raises(AttributeError, match=re.escape(instead)):
+                    getattr(handle, name)
+            assert all(hasattr(db, each) for each in re.findall(r"(?<![.\w])(\w+)\(", instead))
+        assert not hasattr(handle, "nonsense")
+
+
+@pytest.mark.parametrize(
+    ("attempt", "instead"),
+    [
+        (list, "async for"),
+        (lambda db: list(db.keys()), "async for"),
+        (lambda db: db["k"], "await db.get"),
+        (lambda db: "k" in db, "is not None"),
+        (lambda db: operator.setitem(db, "k", b"v"), "await db.put"),
+        (lambda db: operator.delitem(db, "k"), "await db.delete"),
+    ],
+)
+def test_an_operator_on_the_async_client_names_its_replacement(attempt, instead):
+    db = kvclient.AsyncClient("127.0.0.1:1")
+    for handle in (db, db.as_text()):
+        with pytest.raises(TypeError, match=instead):
+            attempt(handle)
+
+
+def test_a_result_that_was_not_awaited_is_recognized():
+    db = kvclient.AsyncClient("127.0.0.1:1")
+    forgotten = db.get("k")
+    for arguments in (("k", forgotten), (forgotten, b"v")):
+        with pytest.raises(TypeError, match="await"):
+            asyncio.run(db.put(*arguments))
+    forgotten.close()
