@@ -18,7 +18,9 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
+from redis.backoff import ConstantBackoff
 from redis.cluster import ClusterNode, RedisCluster
+from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 Nodes = list[tuple[str, int]]
@@ -64,13 +66,23 @@ def _django(nodes: Nodes, options: dict[str, Any]) -> Library:
     from django.core.wsgi import get_wsgi_application
     from django.http import HttpResponse
     from django.urls import path
+    from redis.sentinel import SentinelManagedConnection, SentinelManagedSSLConnection
+
+    base = SentinelManagedSSLConnection if options.get("ssl") else SentinelManagedConnection
+
+    class FailoverConnection(base):  # type: ignore[misc, valid-type]
+        def send_packed_command(self, command: list[bytes], check_health: bool = True) -> None:
+            self.connect()  # After a failure, this asks the sentinels for another node.
+            super().send_packed_command(command, check_health)
 
     CACHES = {
         "default": {
             "BACKEND": "django.core.cache.backends.redis.RedisCache",
-            "LOCATION": "redis://{}:{}".format(*nodes[0]),
+            "LOCATION": "redis://{}:{}/1".format(*nodes[0]),
             "OPTIONS": {
                 "pool_class": "redis.sentinel.SentinelConnectionPool",
+                "connection_class": FailoverConnection,
+                "retry": Retry(ConstantBackoff(0.1), 3),
                 "service_name": "mymaster",
                 "sentinel_manager": Sentinel(nodes, sentinel_kwargs=options),
                 **options,

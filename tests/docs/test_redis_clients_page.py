@@ -19,7 +19,7 @@ SOURCES = {"python": "worker.py", "js": "node/worker.mjs", "go": "go/main.go"}
 @pytest.mark.parametrize("example", examples(PAGE), ids=lambda each: f"line {each.line}")
 def test_every_line_of_an_example_is_in_its_worker(example):
     source = (WORKERS / SOURCES[example.language]).read_text("utf-8")
-    run = {line.strip() for line in source.splitlines()}
+    run = {line.partition("  # type: ")[0].strip() for line in source.splitlines()}
     assert [line for line in example.text.splitlines() if line.strip() not in run] == []
 
 

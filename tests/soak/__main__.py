@@ -121,6 +121,7 @@ JOBS = (
     Job("same replies as Redis", ("tests/cluster/redis/test_differential.py",)),
     Job("concurrent Redis clients", ("tests/cluster/redis/test_concurrent.py",)),
     Job("chords of Celery 5.5", module="tests.outside.celery_chords"),
+    Job("Django under gunicorn", ("tests/cluster/api/test_django_site.py",)),
     Job("Django's cache tests", outside=("django",)),
     Job("Django's cache tests with a node killed", outside=("django", "--kill")),
     Job("redis-py's tests with RESP 2", outside=("redis-py-resp2",)),

@@ -29,12 +29,12 @@ sys.meta_path.insert(0, Absent())
 begun_with = set(sys.modules)  # what .pth files of the environment load is not the client's doing
 """
 
-# Import every module of the client, not only those that its __init__ loads. The exception is the
-# pytest plugin, which needs pytest.
+# Import every module of the client, not only those that its __init__ loads. The exceptions are the
+# pytest plugin and the Django backend, which need those packages.
 IMPORT_ALL = """
 import kvclient
 for found in pkgutil.walk_packages(kvclient.__path__, "kvclient."):
-    if found.name != "kvclient.testing.fixture":
+    if found.name not in ("kvclient.testing.fixture", "kvclient.django"):
         importlib.import_module(found.name)
 """
 

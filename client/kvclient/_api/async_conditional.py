@@ -250,7 +250,7 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         try:
             return convert(operation)
         except Uncertain as error:
-            error.retry_safe = operation.request.action is Action.ADD
+            error.retry_safe = operation.may_apply_twice
             error.resolver = partial(self._resume, operation, convert)
             raise
 

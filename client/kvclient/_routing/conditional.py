@@ -22,6 +22,7 @@ from kvclient._routing.kinds import CONDITIONAL_READ, CONDITIONAL_WRITE
 from kvclient._routing.operation import NodeConnection, Operation
 from kvproto.conditional import (
     Action,
+    Condition,
     ConditionalRequest,
     ConditionalResult,
     Verdict,
@@ -76,6 +77,11 @@ class ConditionalOperation(Operation):
         self._doubtful: tuple[NodeConnection, ...] = ()
         """The nodes that have reported an uncertain outcome."""
 
+    @property
+    def may_apply_twice(self) -> bool:
+        """Whether this takes a sequence's next number, so that a repetition only leaves a gap."""
+        return self.request.action is Action.ADD and self.request.condition is Condition.NONE
+
     def resumed(self) -> ConditionalOperation:
         """Return an operation that asks again for the outcome of this uncertain one."""
         again = ConditionalOperation(
@@ -120,8 +126,7 @@ class ConditionalOperation(Operation):
         is_only_attempt = self.tries == 1
         if verdict is Verdict.UNRECORDED:
             return NextStep.FINISH if is_only_attempt else NextStep.ASK_AGAIN
-        # Adding twice only leaves a gap in a sequence, which is allowed.
-        may_repeat = is_only_attempt or self.request.action is Action.ADD
+        may_repeat = is_only_attempt or self.may_apply_twice
         return NextStep.START_OVER if may_repeat else NextStep.GIVE_UP
 
     def start_over(self, write_id: bytes, timestamp: int) -> None:

@@ -1,0 +1,236 @@
+"""The storage of the Django cache backend: atomic operations on the keys of one keyspace.
+
+A cache mixes unconditional writes (`set`) with conditional ones (`add`, `incr`) on the same key.
+Plain puts would make the conditional ones inexact, so every write here is decided by Paxos. Reads
+are plain gets, which see every such write that has succeeded.
+
+Invariants:
+- No key gets a plain write.
+- A write takes effect at most once, however often it is retried.
+- A failure is raised, and is never returned as an absent key.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import islice
+from typing import TypeVar
+
+from kvclient._api.client import Client
+from kvclient._base.forks import ForkAware, notice_fork, survive
+from kvclient._calls import conditions
+from kvclient._calls.connection_base import LEAST_S
+from kvclient._routing.conditional import ConditionalOperation
+from kvclient.errors import (
+    ConditionFailed,
+    Overloaded,
+    PartialFailure,
+    PermissionDenied,
+    Timeout,
+    Unavailable,
+    Uncertain,
+    UnknownKeyspace,
+)
+from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
+
+T = TypeVar("T")
+
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
+_CONCURRENT_WRITES = 16
+_KEYS_PER_STEP = 1_000
+"""The number of keys that `clear` lists before it deletes them."""
+
+
+class _PaxosClient(Client):
+    """A client with two more conditional writes, which the public API has no call for."""
+
+    def overwrite(self, key: bytes, value: bytes, ttl: float, timeout: float) -> int:
+        """Store a value whatever the key holds, and return its version."""
+        request = ConditionalRequest(Action.PUT)
+        operation = conditions.put(self._name, self._full_name(key), request, value, ttl)
+        return self._write_conditionally(operation, conditions.version_of, timeout)
+
+    def add_to(self, key: bytes, amount: int, timeout: float) -> int:
+        """Add to an existing integer, and return the sum. The key keeps its expiry."""
+        request = ConditionalRequest(Action.ADD, Condition.PRESENT, amount=amount)
+        operation = ConditionalOperation(self._name, self._full_name(key), request)
+        return self._write_conditionally(operation, _sum_of, timeout)
+
+
+def _sum_of(operation: ConditionalOperation) -> int:
+    if operation.result is not None and operation.result.verdict is not Verdict.WON:
+        raise ConditionFailed("nothing was added", version=operation.result.version)
+    return conditions.number_of(operation)
+
+
+class CacheStore(ForkAware):
+    """A thread-safe cache of bytes, which connects and creates its keyspace when it is first used.
+
+    Each operation on a key is retried for `timeout_s`. TTLs are in seconds, or `math.inf`.
+    """
+
+    def __init__(self, url: str, keyspace: str, password: str | None, timeout_s: float) -> None:
+        self.keyspace = keyspace
+        self._timeout_s = timeout_s
+        # All users of a site would share one session, whose reads could fail in a partition.
+        self._connect = partial(
+            _PaxosClient, url, keyspace=keyspace, password=password, session=False
+        )
+        self._client: _PaxosClient | None = None
+        self._connecting = threading.Lock()
+        survive(self)
+
+    def renew(self) -> None:
+        """In a forked child, replace the lock, which a thread of the parent may hold."""
+        self._connecting = threading.Lock()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a key's value, or None if it is absent."""
+        return self._retry(lambda db, left_s: db.get(key, timeout=left_s))
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of the keys in order, with None for each absent key."""
+
+        def read(db: _PaxosClient, left_s: float) -> list[bytes | None]:
+            try:
+                return db.get_many(keys, timeout=left_s)
+            except PartialFailure as failure:
+                raise next(iter(failure.errors.values())) from None
+
+        return self._retry(read)
+
+    def set(self, key: bytes, value: bytes, ttl: float) -> None:
+        """Store a value."""
+        self._retry(lambda db, left_s: db.overwrite(key, value, ttl, left_s))
+
+    def set_many(self, values: Mapping[bytes, bytes], ttl: float) -> None:
+        """Store several values, each by itself."""
+        _for_each(lambda key: self.set(key, values[key], ttl), list(values))
+
+    def add(self, key: bytes, value: bytes, ttl: float) -> bool:
+        """Store a value if the key is absent, and return whether it was."""
+        return self._holds(
+            lambda db, left_s: db.put_if(key, value, absent=True, ttl=ttl, timeout=left_s)
+        )
+
+    def incr(self, key: bytes, amount: int) -> int:
+        """Add to a decimal integer, and return the sum.
+
+        Raises:
+            ConditionFailed: The key is absent (`version` is 0), its value is not an integer, or the
+                sum does not fit in 64 bits.
+        """
+        return self._retry(lambda db, left_s: db.add_to(key, amount, left_s))
+
+    def touch(self, key: bytes, ttl: float) -> bool:
+        """Give a key a new TTL, and return whether it exists."""
+        deadline = time.monotonic() + self._timeout_s
+
+        def rewrite(value: bytes, version: int, db: _PaxosClient, left_s: float) -> int:
+            return db.put_if(key, value, version=version, ttl=ttl, timeout=left_s)
+
+        while found := self._retry(lambda db, left_s: db.get_latest(key, timeout=left_s)):
+            if self._holds(partial(rewrite, found.value, found.version)):
+                return True
+            if time.monotonic() > deadline:
+                raise Timeout(
+                    f"the TTL was not changed, because other clients kept writing the key for "
+                    f"{self._timeout_s:g} s",
+                    outcome="not applied",
+                )
+        return False
+
+    def delete(self, key: bytes) -> bool:
+        """Delete a key, and return whether it existed."""
+        return self._holds(lambda db, left_s: db.delete_if(key, present=True, timeout=left_s))
+
+    def delete_many(self, keys: Sequence[bytes]) -> None:
+        """Delete several keys, each by itself."""
+        _for_each(self.delete, keys)
+
+    def clear(self, prefix: bytes) -> None:
+        """Delete every key with this prefix that exists throughout the call."""
+
+        def list_from(
+            cursor: str | None, db: _PaxosClient, left_s: float
+        ) -> tuple[list[bytes], str]:
+            scan = db.keys(prefix=prefix, cursor=cursor, timeout=left_s)
+            return list(islice(iter(scan), _KEYS_PER_STEP)), scan.cursor
+
+        cursor: str | None = None
+        while cursor != "":
+            keys, cursor = self._retry(partial(list_from, cursor))
+            self.delete_many(keys)
+
+    def _holds(self, write: Callable[[_PaxosClient, float], int]) -> bool:
+        """Run a conditional write, and return whether its condition held."""
+        try:
+            self._retry(write)
+        except ConditionFailed:
+            return False
+        return True
+
+    def _retry(self, call: Callable[[_PaxosClient, float], T]) -> T:
+        """Repeat a call, which takes the seconds that are left, until it has a definite result.
+
+        The client retries too, but gives up early when many of its operations fail at once, as they
+        do when a node dies.
+        """
+        deadline, pause_s = time.monotonic() + self._timeout_s, _FIRST_PAUSE_S
+        uncertain: Uncertain | None = None
+        is_missing = False
+
+        def left_s() -> float:
+            return max(LEAST_S, deadline - time.monotonic())
+
+        while True:
+            try:
+                db = self._client or self._connected(left_s())
+                if is_missing:
+                    self._create_keyspace(db, left_s())
+                    is_missing = False
+                if uncertain is None:
+                    return call(db, left_s())
+                result: T = uncertain.resolve(timeout=left_s())
+                return result
+            except (Overloaded, Timeout, Unavailable, Uncertain, UnknownKeyspace) as error:
+                if left_s() <= pause_s + LEAST_S:
+                    raise
+                if isinstance(error, UnknownKeyspace):
+                    is_missing = True
+                elif isinstance(error, Uncertain) and not is_missing:
+                    uncertain = error
+            time.sleep(random.uniform(pause_s / 2, pause_s))
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+
+    def _connected(self, timeout_s: float) -> _PaxosClient:
+        notice_fork()
+        deadline = time.monotonic() + timeout_s
+        if not self._connecting.acquire(timeout=timeout_s):
+            raise Unavailable(f"could not connect to the cluster within {self._timeout_s:g} s")
+        try:
+            if self._client is None:
+                self._client = self._connect(timeout=max(LEAST_S, deadline - time.monotonic()))
+            return self._client
+        finally:
+            self._connecting.release()
+
+    def _create_keyspace(self, db: _PaxosClient, timeout_s: float) -> None:
+        try:
+            db.create_keyspace(self.keyspace, sloppy=False, exist_ok=True, timeout=timeout_s)
+        except PermissionDenied as error:
+            raise PermissionDenied(
+                f"the cache's keyspace {self.keyspace} does not exist, and this user may not "
+                f"create it; ask an administrator to run `kvnode keyspace create {self.keyspace}`"
+            ) from error
+
+
+def _for_each(write: Callable[[bytes], object], keys: Sequence[bytes]) -> None:
+    """Write the keys concurrently, so that they share round trips and syncs. Stop at an error."""
+    with ThreadPoolExecutor(_CONCURRENT_WRITES, "kvclient-cache") as pool:
+        list(pool.map(write, keys))

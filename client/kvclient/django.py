@@ -1,0 +1,234 @@
+"""A cache backend and a session engine for Django. docs/use/django.md describes their settings.
+
+This is the only module of kvclient that imports Django.
+"""
+
+# ruff: noqa: ASYNC109 -- `timeout` is Django's name for a TTL
+from __future__ import annotations
+
+import hashlib
+import math
+import operator
+import pickle
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+
+from kvclient._api.cache_store import CacheStore
+from kvclient._calls import validation
+from kvclient._calls.client_settings import parse_seeds
+from kvclient._calls.keyspace_view import DEFAULT_TIMEOUT_S
+from kvclient.bounds import KEY_BYTES, TTL_S
+from kvclient.errors import ConditionFailed, InvalidRequest, KVError
+from kvproto.conditional import NUMBER_MAX, NUMBER_MIN
+from kvproto.url import from_environment
+
+__all__ = ["KvnodeCache", "SessionStore"]
+
+_KEYSPACE = "django"
+_OPTIONS = ("keyspace", "password")
+_PREFIX = b"django:"
+"""Begins every stored key, so that `clear` cannot delete anything that Django has not written."""
+
+_stores: dict[tuple[str, str, str | None], CacheStore] = {}
+"""The stores of this process. Django creates a backend for each thread or asynchronous request."""
+
+
+class KvnodeCache(BaseCache):  # type: ignore[misc]
+    """Django's cache API on a kvnode keyspace. Django documents the methods and their arguments.
+
+    Every method raises a `KVError` if the cluster cannot serve it within the URL's timeout.
+
+    Args:
+        location: A kvnode URL, or the addresses of some nodes. Defaults to KVNODE_URL.
+        params: The cache's entry in `CACHES`. `OPTIONS` can have `keyspace` and `password`.
+
+    Raises:
+        ImproperlyConfigured: The location or an option is invalid.
+    """
+
+    def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        self._store = _shared_store(location, params.get("OPTIONS", {}))
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        """Return a key's value, or `default` if the key is absent."""
+        stored = self._store.get(self._key(key, version))
+        return default if stored is None else _decode(stored)
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """Return the values of the keys that exist."""
+        names = {key: self._key(key, version) for key in keys}
+        found = zip(names, self._store.get_many(list(names.values())), strict=True)
+        return {key: _decode(stored) for key, stored in found if stored is not None}
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        """Return whether a key exists."""
+        return self._store.get(self._key(key, version)) is not None
+
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
+        """Store a value."""
+        name, stored = self._key(key, version), _encode(value)
+        if ttl := self._ttl(timeout):
+            self._store.set(name, stored, ttl)
+        else:
+            self._store.delete(name)
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """Store several values. The list of failed keys is empty, because a failure is raised."""
+        values = {self._key(key, version): _encode(value) for key, value in data.items()}
+        if ttl := self._ttl(timeout):
+            self._store.set_many(values, ttl)
+        else:
+            self._store.delete_many(list(values))
+        return []
+
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        """Atomically store a value if the key is absent, and return whether it was."""
+        name, stored = self._key(key, version), _encode(value)
+        if ttl := self._ttl(timeout):
+            return self._store.add(name, stored, ttl)
+        return self._store.get(name) is None
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        """Give a key a new timeout, and return whether it exists."""
+        name, ttl = self._key(key, version), self._ttl(timeout)
+        return self._store.touch(name, ttl) if ttl else self._store.delete(name)
+
+    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Atomically add to an integer, keep its expiry, and return the sum.
+
+        Raises:
+            ValueError: The key is absent.
+            TypeError: The value, `delta` or their sum is not a signed 64-bit integer.
+        """
+        name = self._key(key, version)
+        if not NUMBER_MIN <= operator.index(delta) <= NUMBER_MAX:
+            raise TypeError(f"delta must be a 64-bit integer, got {delta!r}")
+        try:
+            return self._store.incr(name, delta)
+        except ConditionFailed as failure:
+            if not failure.version:
+                raise ValueError(f"Key '{key}' not found") from None
+            raise TypeError(
+                f"cannot add {delta} to {key!r}: its value and the sum must be 64-bit integers"
+            ) from None
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        """Delete a key, and return whether it existed."""
+        return self._store.delete(self._key(key, version))
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Delete several keys."""
+        self._store.delete_many([self._key(key, version) for key in keys])
+
+    def clear(self) -> None:
+        """Delete all of Django's keys in the keyspace, whatever their prefix and version.
+
+        Raises:
+            ImproperlyConfigured: The keyspace is `default`.
+        """
+        if self._store.keyspace == "default":
+            raise ImproperlyConfigured(
+                "the cache refuses to clear the keyspace default; give it a keyspace of its own, "
+                f"as in kvnode://HOST:PORT/{_KEYSPACE}"
+            )
+        self._store.clear(_PREFIX)
+
+    # BaseCache builds the next four from single gets and sets, which is neither atomic nor fast.
+
+    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Run `incr` in a thread."""
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """Run `get_many` in a thread."""
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """Run `set_many` in a thread."""
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Run `delete_many` in a thread."""
+        await sync_to_async(self.delete_many)(keys, version)
+
+    def _key(self, key: Any, version: int | None) -> bytes:
+        """Return the stored key. Only keys that end in a digest have the maximum length."""
+        text: str = self.make_and_validate_key(key, version)
+        name = _PREFIX + text.encode("utf-8", "surrogatepass")
+        if len(name) < KEY_BYTES:
+            return name
+        digest = hashlib.sha256(name).hexdigest().encode()
+        return name[: KEY_BYTES - len(digest)] + digest
+
+    def _ttl(self, timeout: Any) -> float:
+        """Convert a timeout to seconds: 0 if the value expires at once, and infinity for never."""
+        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return math.inf if seconds is None or seconds > TTL_S else max(0.0, float(seconds))
+
+
+class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc]
+    """Django's cache session engine, except that a failure of the cluster fails the request.
+
+    Django's own engine treats every error as a missing session, and deletes the user's cookie.
+    """
+
+    def load(self) -> Any:
+        """Return the session's data, or begin an empty session if there is none."""
+        try:
+            data = self._cache.get(self.cache_key)
+        except (KVError, ImproperlyConfigured):
+            raise
+        except Exception:  # noqa: BLE001 (unpickling can raise anything, and would do so each time)
+            data = None
+        if data is None:
+            self._session_key = None
+            return {}
+        return data
+
+    async def aload(self) -> Any:
+        """Run `load` in a thread."""
+        return await sync_to_async(self.load)()
+
+
+def _shared_store(location: str | Iterable[str], options: Mapping[str, Any]) -> CacheStore:
+    if unknown := sorted(options.keys() - _OPTIONS):
+        raise ImproperlyConfigured(
+            f"KvnodeCache has no option {', '.join(unknown)}; OPTIONS takes "
+            f"{' and '.join(_OPTIONS)}, and the URL in LOCATION takes the client's settings"
+        )
+    text = location if isinstance(location, str) else ",".join(location)
+    try:
+        url = parse_seeds(text or None)
+        # The keyspace in KVNODE_URL is the application's, so the cache does not use it.
+        named = options.get("keyspace") or (text and url.keyspace) or _KEYSPACE
+        keyspace = validation.keyspace_name(named)
+        timeout_s = validation.timeout_seconds(url.timeout, DEFAULT_TIMEOUT_S)
+    except InvalidRequest as error:
+        raise ImproperlyConfigured(f"invalid settings for KvnodeCache: {error}") from None
+    settings = (text or from_environment() or "", keyspace, options.get("password"))
+    return _stores.get(settings) or _stores.setdefault(settings, CacheStore(*settings, timeout_s))
+
+
+def _encode(value: Any) -> bytes:
+    """Pickle a value, but store an integer in decimal digits, so that nodes can add to it."""
+    if type(value) is int and NUMBER_MIN <= value <= NUMBER_MAX:
+        return b"%d" % value
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+
+
+def _decode(stored: bytes) -> Any:
+    return pickle.loads(stored) if stored.startswith(pickle.PROTO) else int(stored)
