@@ -14,6 +14,7 @@ from kvnode.browser.documents import (
     placement,
     sibling_preview,
 )
+from kvnode.browser.summaries import PAGE_COST, summaries
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps, execute, wait
@@ -25,7 +26,9 @@ from kvproto import kv_pb2
 from kvproto.formatting import plain_rule
 from kvproto.sibling_outcomes import Outcome
 
-_SCANS_PER_PAGE = 8
+_SCANS_PER_PAGE = 12
+_KEYS_PER_SCAN = 10
+"""The values of this many keys are in memory at a time. Their sizes are unknown beforehand."""
 
 
 def keyspaces(session: Session) -> Json:
@@ -47,19 +50,26 @@ def keyspaces(session: Session) -> Json:
 def names(session: Session, query: Query, what: ScanDetail) -> Steps[Json]:
     """Return a page of keys, of collection names, or of the entries of one collection."""
     scan = ScanRequest(query.keyspace, what, query.collection, query.prefix)
-    untyped = "collection" if what is ScanDetail.COLLECTIONS else "value"
+    has_values = what is not ScanDetail.COLLECTIONS
+    untyped = "value" if has_values else "collection"
     rows: list[Json] = []
-    cursor = query.cursor
+    cursor, cost = query.cursor, 0
     for _ in range(_SCANS_PER_PAGE):
-        wanted = PAGE_ROWS - len(rows)
+        wanted = min(PAGE_ROWS - len(rows), _KEYS_PER_SCAN if has_values else PAGE_ROWS)
         page: ScanResult = yield from execute(scan._replace(limit=wanted, cursor=cursor))
+        found: dict[bytes, Json] = {key: {} for key in page.keys}
+        if has_values:
+            found, added = yield from summaries(session, query, page.keys)
+            cost += added
         rows += [
             {"key": escape(key), "type": row.key_type.label if row.key_type else untyped}
             | placement(session, query.collection or key)
+            | found[key]
             for key, row in zip(page.keys, page.rows, strict=True)
+            if key in found
         ]
         cursor = page.cursor
-        if not cursor or len(rows) >= PAGE_ROWS:
+        if not cursor or len(rows) >= PAGE_ROWS or cost >= PAGE_COST:
             break
     return {"rows": rows, "cursor": cursor.hex()}
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import grpc
 
+from kvnode.browser.key_counts import KeyCounts
 from kvnode.browser.service import KeyBrowser
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import (
@@ -349,7 +350,8 @@ class Server:
             ailments=diagnosis.ailments,
             own_place=own_place(self._config, self.identity.id),
         )
-        page = PageService(self.node, self._clients, self._links, cluster, gate=self._gate)
+        counts = KeyCounts(self._redis.host).latest
+        page = PageService(self.node, self._clients, self._links, cluster, counts, gate=self._gate)
         services = (self._clients, self._peers, cluster, page)
         health = Health(self.readiness, SERVICES)
         server = make_server(self._limits, self._gate, services, health)

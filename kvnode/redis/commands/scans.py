@@ -44,6 +44,8 @@ KEYS_BYTES_MAX = 16 << 20
 """The most bytes of those keys together."""
 _SCAN_US = 2_000_000
 """After this many microseconds SCAN returns the keys that it has, even if they are few or none."""
+_FEW_KEYS, _FEW_KEYS_US = 128, 10_000_000
+"""A sample with fewer keys gives a poor estimate, so it may take this many microseconds instead."""
 _SHIFT: Final = 64 - POSITION_BITS
 _GRID: Final = 1 << (POSITION_BITS - 12)
 _SAMPLE: Final = 16
@@ -193,10 +195,11 @@ def randomkey(session: Session, _: list[bytes]) -> Steps[Reply]:
 
 def sample_keys(session: Session, count: int) -> Steps[tuple[list[bytes], float]]:
     """Return about `count` keys, or fewer if time runs out, and the share of the ring they fill."""
-    listing, ends_at = _Listing(session), now_us() + _SCAN_US
+    listing, began = _Listing(session), now_us()
     found: list[bytes] = []
     while not listing.is_complete:
-        if listing.position and (len(found) >= count or (found and now_us() >= ends_at)):
+        is_late = now_us() - began >= (_FEW_KEYS_US if len(found) < _FEW_KEYS else _SCAN_US)
+        if listing.position and (len(found) >= count or is_late):
             return found, listing.position / (1 << POSITION_BITS)
         found += [key for _, key in (yield from listing.read(count))]
     return found, 1.0

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass
+from time import monotonic
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
@@ -186,6 +187,25 @@ def _not_as_use(requests: list[Request]) -> list[Request]:
         each._replace(is_use=False) if isinstance(each, Read | ScanRequest) else each
         for each in requests
     ]
+
+
+def within(seconds: float, command: Steps[T], message: str) -> Steps[T]:
+    """Run a generator that only reads. After some time, its requests fail with this message."""
+    ends_at = monotonic() + seconds
+    late = Failure(0, ErrorCode.TIMEOUT, Outcome.NONE, message, 0, ())
+    try:
+        step = next(command)
+        while True:
+            requests = step.requests if isinstance(step, AsNode | Traced) else step
+            if isinstance(requests, list) and monotonic() >= ends_at:
+                step = command.send([late] * len(requests))
+            else:
+                step = yield from _pass_on(step, command)
+    except (StopIteration, _Returned) as done:
+        result: T = done.value
+        return result
+    finally:
+        command.close()
 
 
 def together(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
-from typing import NamedTuple, Protocol
+from typing import Generic, NamedTuple, Protocol
 
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.node import Node
@@ -30,7 +30,7 @@ from kvnode.redis.monitoring.slow_log import SlowLog
 from kvnode.redis.monitoring.spans import BeginTrace
 from kvnode.redis.monitoring.stats import CommandStats
 from kvnode.redis.procedures.driver import THIS_NODE
-from kvnode.redis.procedures.steps import Steps
+from kvnode.redis.procedures.steps import Steps, T
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.protocol.reply_memory import ReplyMemory
 from kvnode.redis.state.disk_claims import DiskClaims
@@ -74,10 +74,11 @@ class ClusterClients:
 
 
 @dataclass(slots=True)
-class KeyEstimates:
-    """The lines of INFO's keyspace section, by keyspace and generation."""
+class KeyEstimates(Generic[T]):
+    """The results of sampling keyspaces (kvnode.redis.commands.key_estimates)."""
 
-    lines: dict[tuple[str, int], str] = field(default_factory=dict)
+    latest: dict[str, tuple[int, T]] = field(default_factory=dict)
+    """By keyspace, the generation that was sampled and the result."""
     is_refreshing: bool = False
     refresh_at: float = 0.0
 
@@ -123,7 +124,8 @@ class Host:
     run_id: str = field(default_factory=lambda: secrets.token_hex(20))
     """Identifies this run of the node's process."""
     cluster_clients: ClusterClients = field(default_factory=ClusterClients)
-    key_estimates: KeyEstimates = field(default_factory=KeyEstimates)
+    key_estimates: KeyEstimates[str] = field(default_factory=KeyEstimates)
+    """The lines of INFO's keyspace section."""
     slow_log: SlowLog = field(default_factory=SlowLog)
     totals: Totals = field(default_factory=Totals)
     sessions: dict[int, Session] = field(default_factory=dict)

@@ -50,12 +50,12 @@ def search(browser, text, button="Search"):
     click(browser, button)
 
 
-def all_pages(browser):
-    """Press Next until the last page, and return the names on all pages in sorted order."""
-    names = texts(browser, "#list td a")
+def all_pages(browser, selector="#list td a"):
+    """Press Next until the last page, and return the names or other cells in sorted order."""
+    names = texts(browser, selector)
     while texts(browser, "#show-next:enabled"):
         click(browser, "Next")
-        names += texts(browser, "#list td a")
+        names += texts(browser, selector)
     assert texts(browser, "#error") == []
     return sorted(names)
 
@@ -129,6 +129,17 @@ def test_all_keys_a_conflict_and_odd_names_are_browsed_while_a_node_is_down(degr
         assert "24 hours" in texts(browser, "#facts")[0]
         save_screenshots(browser, "key-conflict")
 
+        search(browser, "cart:")
+        size, ttl, value = texts(browser, "#list td")[2:5]
+        assert (size, ttl, value) == (
+            "49 bytes",
+            "24 hours",
+            f"2 siblings {(CART % b'tea').decode()}",
+        )
+
+        search(browser, "odd:")
+        starts = {MARKUP, r"\xfe\x00", "slash", MARKUP + r"=\xff"}
+        assert set(all_pages(browser, "#list .start")) == starts
         search(browser, "odd:")
         assert all_pages(browser) == [f"odd:{MARKUP}", r"odd:\\xff", r"odd:\xff", "odd:hash"]
         for name, content in {
@@ -179,6 +190,8 @@ def test_a_user_who_is_limited_to_a_prefix_sees_nothing_else():
         browser.show(f"https://shop:password@{http_address(cluster.node('n1').address)}/keys.html")
         browser.until(LOADED)
         assert texts(browser, "option") == ["carts"]
+        assert all_pages(browser, "#list .start") == ["public", "public"]
+        search(browser, "cart:")
         names = all_pages(browser)
         assert names == ["cart:1", "cart:large", "cart:list"]
         for name in names:

@@ -111,6 +111,7 @@ def test_web_ui_shows_a_loaded_cluster_and_then_a_failed_node(loaded: Nodes) -> 
         browser.until(f"{text('#keys')}.includes({json.dumps(MARKUP)})")
         browser.until(f"{text('#nodes')}.includes('{loaded.node('n2').address}')")
         browser.until(f"{text('#stat-keys')} === '3' && {text('#keyspaces th')} === 'default'")
+        browser.until(f"/^≈ [0-9]+$/.test({text('#keyspaces [data-column^=Keys]')})")
         for chart in ("#throughput", "#latency"):
             assert "now" in browser.run(text(chart)), "the time axis is labelled"
         save_screenshots(browser, "healthy")

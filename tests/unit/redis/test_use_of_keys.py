@@ -61,6 +61,7 @@ async def test_inspecting_a_key_is_no_use_but_touch_is(creation, uses):
             assert not isinstance((await redis.pipeline(command))[0], Error)
             assert not uses, command
         assert b"absent" not in await browse(site, "view=key&keyspace=default&key=k")
+        assert b'"start"' in await browse(site, "view=keys&keyspace=default")
         assert not uses
         assert await redis("TOUCH k") == 1
         assert uses

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -66,6 +66,7 @@ class Overview:
         node: Node,
         work: Callable[[], page_pb2.Work],
         address_of: Callable[[Member], str],
+        key_counts: Callable[[], Mapping[str, int]],
         *,
         tls: TLS | None = None,
     ) -> None:
@@ -75,12 +76,14 @@ class Overview:
             node: The local node.
             work: Returns the local node's status and activity.
             address_of: Returns the address at which this node reaches a member.
+            key_counts: Returns the estimated number of keys by keyspace, where it is known.
             tls: The credentials for connections to other members, if the cluster uses TLS.
         """
         self._tls = tls
         self._node = node
         self._work = work
         self._address_of = address_of
+        self._key_counts = key_counts
         self._overlap = ReplicaOverlap.of(node.topology)
         self._polling: asyncio.Task[ClusterSnapshot] | None = None
         self._polled_at = 0.0
@@ -92,7 +95,10 @@ class Overview:
         if self._polling is None or now - self._polled_at > fresh_s:
             self._polling, self._polled_at = asyncio.create_task(self._take_snapshot()), now
         cluster = await asyncio.shield(self._polling)
-        return to_json(cluster, self._node.number, known_epoch)
+        document, counts = to_json(cluster, self._node.number, known_epoch), self._key_counts()
+        for keyspace in document["keyspaces"]:
+            keyspace["estimated_keys"] = counts.get(keyspace["name"])
+        return document
 
     async def _take_snapshot(self) -> ClusterSnapshot:
         topology = self._node.topology

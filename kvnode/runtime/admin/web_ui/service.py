@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import grpc
@@ -39,6 +40,7 @@ class PageService:
         clients: ClientService,
         links: Links,
         cluster: ClusterService,
+        key_counts: Callable[[], Mapping[str, int]],
         *,
         gate: Gate | None = None,
     ) -> None:
@@ -49,7 +51,7 @@ class PageService:
         self._sampler = ActivitySampler(clients.latencies, clients.busy_keys, now_us)
         self._events = EventLog(node, cluster.hints().node, now_us)
         self._overview = Overview(
-            node, self.work, lambda member: links.peers[member.number].address, tls=tls
+            node, self.work, lambda member: links.peers[member.number].address, key_counts, tls=tls
         )
         self._loop = asyncio.get_running_loop()
 

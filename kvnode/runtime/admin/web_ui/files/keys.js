@@ -85,14 +85,35 @@ function pager(cursor) {
 
 // ---- Lists ----
 
+const remark = (text) => element("small", {}, text);
+const memberCount = (total, type) => (type === "HyperLogLog" ? "about " : "") + count(total, "member");
+
+// Returns the cells for a key's size, its TTL and the start of its value.
+function summaryCells({ type, size, parts, members, expires_ms, ttl_ms, siblings, start, is_cut, error }) {
+  const value = [];
+  if (siblings > 1) value.push(toned("warn", count(siblings, "sibling")), " ");
+  if (error) value.push(toned("bad", error));
+  else if (parts) value.push(remark(`large value in ${count(parts, "part")}`));
+  else if (start) value.push(element("bdi", { class: "start" }, start + (is_cut ? "…" : "")));
+  else value.push(size === 0 ? remark("empty") : NO_VALUE);
+  return [
+    size !== undefined ? count(size, "byte") : members !== undefined ? memberCount(members, type) : NO_VALUE,
+    expires_ms ? element("span", { title: `until ${instant(expires_ms)}` }, duration(ttl_ms)) : expires_ms === 0 ? "no expiry" : NO_VALUE,
+    value,
+  ];
+}
+
 function namesPage({ rows, cursor }) {
   const { view, collection, prefix } = query;
   const target = (key) => (view === "keys" ? { view: "key", collection, key } : { view: "keys", collection: key });
   const title = [...(collection ? ["Entries of ", shortName(collection)] : [LISTS[view]]), ...(prefix ? [" that begin with ", shortName(prefix)] : [])];
-  const cells = rows.map((row) => [link(target(row.key), shortName(row.key)), row.type, row.partition, row.replicas.join(", ")]);
+  const hasValues = view === "keys";
+  const cells = rows.map((row) => [
+    link(target(row.key), shortName(row.key)), row.type, ...(hasValues ? summaryCells(row) : []), row.partition, row.replicas.join(", "),
+  ]);
   return [card(
     { id: "list", title, tools: pager(cursor) },
-    table(["Name", "Type", "Partition", "Replicas"], cells, `No ${query.cursor ? "more " : ""}${view} were found.`),
+    table(["Name", "Type", ...(hasValues ? ["Size", "TTL", "Value"] : []), "Partition", "Replicas"], cells, `No ${query.cursor ? "more " : ""}${view} were found.`),
     note(`${rows.length} on this page, in ${collection ? "key" : "ring"} order.`),
   )];
 }
@@ -181,7 +202,7 @@ function summaryCard({ type, value, members, expires_ms, ttl_ms }) {
   const { keyspace, collection, key } = query;
   const terms = { Type: type };
   if (value) terms.Size = count(value.size, "byte") + (value.parts ? ` in ${count(value.parts, "part")}` : "");
-  if (members) terms.Size = (members.columns.length ? "" : "about ") + count(members.total, "member");
+  if (members) terms.Size = memberCount(members.total, type);
   if (type !== "absent") terms.TTL = expires_ms ? [duration(ttl_ms), element("small", {}, ` until ${instant(expires_ms)}`)] : "no expiry";
   terms.Keyspace = link({}, keyspace);
   if (collection) terms.Collection = link({ collection }, shortName(collection));

@@ -20,6 +20,8 @@ const NO_VALUE = "–";
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const precise = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const rough = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 2 });
+const estimate = (count) => (count === null ? NO_VALUE : `≈ ${(count < 1000 ? whole : rough).format(count)}`);
 const percent = (share) => `${(share < 0.01 ? precise : whole).format(100 * share)}%`;
 const rate = (perS) => (perS < 10 ? precise : whole).format(perS);
 const plural = (count, noun) => `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
@@ -231,6 +233,7 @@ function renderKeyspaces(keyspaces) {
     keyOf: (keyspace) => keyspace.name,
     cells: (keyspace) => [
       statusOf(keyspace)[0],
+      estimate(keyspace.estimated_keys),
       String(keyspace.n),
       keyspace.consistency ?? `${keyspace.r} / ${keyspace.w}`,
       keyspace.sloppy ? "sloppy" : "strict",
