@@ -7,6 +7,7 @@ cluster. The README and the tutorial are typed by test_readme.py.
 
 from __future__ import annotations
 
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -84,11 +85,7 @@ def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("page", "default_file", "expected_files"),
     [
-        (
-            "use/patterns.md",
-            "shop.py",
-            ["shop.py", "api.py", "conftest.py", "test_shop.py", "test_shop_races.py"],
-        ),
+        ("use/patterns.md", "recipes.py", ["recipes.py", "conftest.py", "test_recipes.py"]),
         ("use/chaos.md", None, ["conftest.py", "test_failures.py"]),
     ],
     ids=["use/patterns.md", "use/chaos.md"],
@@ -101,9 +98,17 @@ def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
     assert list(files) == expected_files
     for name, text in files.items():
         (tmp_path / name).write_text(text, "utf-8")
+    require_pytest_passes(tmp_path)
+
+
+def test_the_example_shop_passes_its_chaos_test(tmp_path):
+    require_pytest_passes(shutil.copytree(DOCS / "shop", tmp_path / "shop"))
+
+
+def require_pytest_passes(folder):
     result = subprocess.run(
-        [sys.executable, "-c", FORKING_PYTEST, str(tmp_path)],
-        cwd=tmp_path,
+        [sys.executable, "-c", FORKING_PYTEST, str(folder)],
+        cwd=folder,
         env=environment(),
         capture_output=True,
         text=True,
