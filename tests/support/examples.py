@@ -96,7 +96,7 @@ def run_python(code: str, names: dict[str, object], path: Path, line: int = 1) -
     assertions = _AssertStatedValues(stated_values(code))
     tree = assertions.visit(ast.parse(code))
     assert assertions.unchecked == {}, "a stated value must follow an expression statement"
-    exec(compile(tree, str(path), "exec"), names)
+    exec(compile(tree, str(path), "exec", dont_inherit=True), names)
 
 
 def blocks(page: str, language: str = "sh") -> dict[str, str]:

@@ -333,6 +333,9 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
         self.count = raw.count
         self.delete_range = raw.delete_range
 
+    def __aiter__(self) -> AsyncIterator[str]:
+        return aiter(self.keys())
+
     def range(
         self,
         start: Key | None = None,

@@ -335,6 +335,9 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T], AsyncFeed[str,
         self.count = raw.count
         self._codec = codec_of(value_format)
 
+    def __aiter__(self) -> AsyncIterator[str]:
+        return aiter(self.keys())
+
     @property
     def _commands(self) -> AsyncCommands:
         return self.raw

@@ -14,11 +14,12 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from types import EllipsisType
-from typing import overload
+from typing import Never, overload
 
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.background import AsyncCompute
 from kvclient._api.mixins import AsyncTypedItemAccess
+from kvclient._base.advice import hide_catch_alls, wrong_put
 from kvclient._base.ttl import TTL
 from kvclient._calls.async_connection_base import LEAST_S
 from kvclient._calls.formats import Format, T, TypedItems, key_list
@@ -50,12 +51,15 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         self.next_number = raw.next_number
         self.lock = raw.lock
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._raw!r}, each value {self._format.name}>"
+
     @overload
     async def get(
         self,
         key: Key,
-        *,
         default: None = None,
+        *,
         merge: Callable[[Sequence[T]], T] | None = None,
         r: int | None = None,
         consistency: str | None = None,
@@ -66,8 +70,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
     async def get(
         self,
         key: Key,
-        *,
         default: T,
+        *,
         merge: Callable[[Sequence[T]], T] | None = None,
         r: int | None = None,
         consistency: str | None = None,
@@ -77,8 +81,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
     async def get(
         self,
         key: Key,
-        *,
         default: T | None = None,
+        *,
         merge: Callable[[Sequence[T]], T] | None = None,
         r: int | None = None,
         consistency: str | None = None,
@@ -145,17 +149,19 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             self._format, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
         )
 
-    async def put(
+    @hide_catch_alls
+    async def put(  # noqa: D417 -- the catch-all parameters are hidden
         self,
         key: Key,
         value: T,
-        *,
+        *extra: Never,
         ttl: TTL = None,
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> WriteResult:
         """Encode and store a value.
 
@@ -180,6 +186,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
+        if extra or unknown:
+            raise wrong_put(unknown)
         stored = self._format.encode(value)
         return await self._raw.put(
             key,

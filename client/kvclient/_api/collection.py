@@ -332,6 +332,9 @@ class TypedCollection(TypedKeys[T]):
         self.count = raw.count
         self.delete_range = raw.delete_range
 
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.keys())
+
     def range(
         self,
         start: Key | None = None,

@@ -334,6 +334,9 @@ class TypedKeyspace(TypedKeys[T], Handles[str, T], Feed[str, T]):
         self.count = raw.count
         self._codec = codec_of(value_format)
 
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.keys())
+
     @property
     def _commands(self) -> Commands:
         return self.raw

@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from types import EllipsisType
-from typing import overload
+from typing import Never, overload
 
 from kvclient._api.background import Compute
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import TypedItemAccess
+from kvclient._base.advice import hide_catch_alls, wrong_put
 from kvclient._base.ttl import TTL
 from kvclient._calls.connection_base import LEAST_S
 from kvclient._calls.formats import Format, T, TypedItems, key_list
@@ -51,12 +52,15 @@ class TypedKeys(TypedItemAccess[T]):
         self.next_number = raw.next_number
         self.lock = raw.lock
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._raw!r}, each value {self._format.name}>"
+
     @overload
     def get(
         self,
         key: Key,
-        *,
         default: None = None,
+        *,
         merge: Callable[[Sequence[T]], T] | None = None,
         r: int | None = None,
         consistency: str | None = None,
@@ -67,8 +71,8 @@ class TypedKeys(TypedItemAccess[T]):
     def get(
         self,
         key: Key,
-        *,
         default: T,
+        *,
         merge: Callable[[Sequence[T]], T] | None = None,
         r: int | None = None,
         consistency: str | None = None,
@@ -78,8 +82,8 @@ class TypedKeys(TypedItemAccess[T]):
     def get(
         self,
         key: Key,
-        *,
         default: T | None = None,
+        *,
         merge: Callable[[Sequence[T]], T] | None = None,
         r: int | None = None,
         consistency: str | None = None,
@@ -146,17 +150,19 @@ class TypedKeys(TypedItemAccess[T]):
             self._format, key, compute, ttl=ttl, lease=lease, wait=wait, timeout=timeout
         )
 
-    def put(
+    @hide_catch_alls
+    def put(  # noqa: D417 -- the catch-all parameters are hidden
         self,
         key: Key,
         value: T,
-        *,
+        *extra: Never,
         ttl: TTL = None,
         keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
+        **unknown: Never,
     ) -> WriteResult:
         """Encode and store a value.
 
@@ -181,6 +187,8 @@ class TypedKeys(TypedItemAccess[T]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
+        if extra or unknown:
+            raise wrong_put(unknown)
         stored = self._format.encode(value)
         return self._raw.put(
             key,

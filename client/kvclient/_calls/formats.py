@@ -249,9 +249,8 @@ _ENCODER = json.JSONEncoder(
 def _dump_json(value: Any) -> bytes:
     try:
         return _ENCODER.encode(value).encode()
-    except TypeError:
-        pass  # Dict keys of mixed types cannot be sorted, so first turn them into strings.
-    return _ENCODER.encode(json.loads(json.dumps(value, default=_refuse))).encode()
+    except TypeError:  # Dict keys of mixed types cannot be sorted, so first turn them into strings.
+        return _ENCODER.encode(json.loads(json.dumps(value, default=_refuse))).encode()
 
 
 def _is_equal_json(one: Any, other: Any) -> bool:

@@ -42,12 +42,19 @@ def model_format(model: type[T]) -> Format[T]:
 def _cached_format(model: Any) -> Format[Any]:
     name = model.__name__ if isinstance(model, type) else str(model)
     try:
-        converter = _Converter(TypeAdapter(model), name)
+        adapter = TypeAdapter(model)
+        adapter.rebuild()  # Otherwise an unresolved annotation would fail only the first call.
+    except NameError as error:
+        raise TypeError(
+            f"as_model cannot resolve the annotations of {name}: define or import {error.name} "
+            "at the top level of its module"
+        ) from None
     except PydanticUserError as error:
         raise TypeError(
             f"as_model cannot convert {name}: make it and the classes of its fields dataclasses "
             "or pydantic models, or use as_codec"
         ) from error
+    converter = _Converter(adapter, name)
     return Format.with_equality(f"a valid {name}", converter.dump, converter.load)
 
 

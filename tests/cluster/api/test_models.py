@@ -41,6 +41,7 @@ def test_caching_collections_and_large_values_use_the_model(carts):
     history = carts.raw.collection("history").as_model(Cart)
     history.put("1", CART)
     assert [*carts.collection("history").range()] == [("1", CART)]
+    assert [*history] == ["1"] and "cached" in [*carts]
     assert history.claim().value == CART
     carts["large"] = large = Cart(frozenset({"x" * 900_000}))
     assert carts["large"] == large

@@ -35,7 +35,7 @@ def test_every_call_that_the_latest_release_accepts_is_still_accepted(tmp_path):
 def is_compatible(old, new):
     """Return whether `new` keeps the old parameters, and adds only optional ones after them.
 
-    A required parameter may become optional.
+    A required parameter may become optional, and a keyword-only one may also be positional.
     """
     required = {name for name, _, default in old["parameters"] if default is None}
     new = new | {
@@ -49,10 +49,12 @@ def is_compatible(old, new):
         for member in (old, new)
     )
     added = [each for each in new["parameters"] if each not in old["parameters"]]
+    accepted = [tuple(each) for each in new["parameters"]]
+    accepted += [(x[0], "KEYWORD_ONLY", x[2]) for x in accepted if x[1] == "POSITIONAL_OR_KEYWORD"]
     return (
         old["kind"] == new["kind"]
         and new_positional[: len(old_positional)] == old_positional
-        and all(each in new["parameters"] for each in old["parameters"])
+        and all(tuple(each) in accepted for each in old["parameters"])
         and all(default is not None for _, _, default in added)
     )
 
@@ -68,6 +70,8 @@ def is_compatible(old, new):
         (lambda a, b=1: None, False),
         (lambda a=0, b=1, *, c=2: None, True),
         (lambda a, b, *, c=2: None, False),
+        (lambda a, b=1, c=2: None, True),
+        (lambda a, c=2, b=1: None, False),
     ],
     ids=[
         "keyword",
@@ -78,6 +82,8 @@ def is_compatible(old, new):
         "removed",
         "made optional",
         "made required",
+        "made positional",
+        "made positional too early",
     ],
 )
 def test_only_new_optional_parameters_count_as_compatible(new, expected):

@@ -16,6 +16,7 @@ from tests.support.certificates import Authority
 def test_get_returns_the_default_only_for_an_absent_key(db):
     db["empty"] = b""
     assert (db.get("empty", b"x"), db.get("no", b"x"), db.get("no", default=0)) == (b"", b"x", 0)
+    assert db.as_text().get("no", "x") == "x"
 
 
 def test_ping_needs_one_node(db, cluster):
@@ -43,6 +44,7 @@ def test_repr_shows_the_cluster_and_the_state_but_no_password(db, cluster, tmp_p
     secured = kvclient.AsyncClient(f"kvnode://shop:secret@127.0.0.1:1/carts?tls={tmp_path}")
     assert repr(secured) == "<AsyncClient keyspace='carts' seeds='127.0.0.1:1' tls user='shop'>"
     assert "collection=b'c'" in repr(db.collection("c"))
+    assert "JSON" in repr(db.as_json()) and repr(db) in repr(db.as_json())
     db.close()
     assert repr(db) == f"<Client keyspace='default' seeds='{cluster.seeds}' closed>"
 
@@ -56,6 +58,7 @@ def test_repr_shows_the_cluster_and_the_state_but_no_password(db, cluster, tmp_p
         (lambda db: db.put_many({"k": {}}), "as_json()"),
         (lambda db: db.put("k", make_dataclass("Order", [])()), "as_model(Order)"),
         (lambda db: db.put("k", b"v", ex=1), "ttl="),
+        (lambda db: db.as_text().put("k", "v", ex=1), "use ttl="),
         (lambda db: db.put("k", b"v", 60), "ttl=seconds"),
         (lambda db: db.put("k", b"v", nx=True), "absent=True"),
         (lambda db: db.put("k", b"v", tll=1), "'tll'"),

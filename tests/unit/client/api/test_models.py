@@ -3,7 +3,7 @@
 import json
 import math
 import pickle
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import UUID
@@ -94,7 +94,7 @@ def test_a_value_that_could_not_be_read_back_is_not_sent(db, cluster, model, val
     assert not cluster.received
 
 
-@pytest.mark.parametrize("model", [Registers, "Order", ORDER])
+@pytest.mark.parametrize("model", [Registers, "Order", ORDER, make_dataclass("A", [("b", "B")])])
 def test_only_a_type_that_can_be_converted_is_a_model(db, model):
     with pytest.raises(TypeError, match="as_model"):
         db.as_model(model)
