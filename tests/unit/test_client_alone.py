@@ -30,11 +30,11 @@ begun_with = set(sys.modules)  # what .pth files of the environment load is not 
 """
 
 # Import every module of the client, not only those that its __init__ loads. The exceptions are the
-# pytest plugin and the Django backend, which need those packages.
+# pytest plugin, the Django backend and the format of `as_model`, which need other packages.
 IMPORT_ALL = """
 import kvclient
 for found in pkgutil.walk_packages(kvclient.__path__, "kvclient."):
-    if found.name not in ("kvclient.testing.fixture", "kvclient.django"):
+    if found.name not in ("kvclient.testing.fixture", "kvclient.django", "kvclient._calls.models"):
         importlib.import_module(found.name)
 """
 
