@@ -9,8 +9,7 @@ Equal nodes without racks come within one replica per node of this bound, becaus
 chooses again whose share is rounded up. With weights or racks the bound is too low, because it
 ignores preference lists: a new node that needs every partition displaces one replica from each
 partition that has no gap. There the tests allow a further tenth (weights) or quarter (racks) of all
-replicas, which catches only gross errors. docs/decisions/0002-ownership.md compares the result with
-the true optimum.
+replicas, which catches only gross errors.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests every interleaving of the stuck first attempt in docs/internals/write-path.md.
+"""Tests every interleaving of a put's stuck first attempt with its retry and a later put.
 
 A put k=1 is delayed on a coordinator, retried on another with the same write id, and acknowledged.
 Then k=2 is put and acknowledged. The first attempt arrives before, between or after these. In every

@@ -74,7 +74,6 @@ def test_five_nodes_share_256_partitions_evenly_at_every_replica_position() -> N
 def test_growing_moves_only_the_new_nodes_share_while_modulo_moves_most_keys(
     before: int, after: int, replicas: int, ours: float, modulo: float
 ) -> None:
-    # The table in docs/decisions/0002-ownership.md.
     found = moved_share(before, after, replicas=replicas)
     assert found == pytest.approx(ours, abs=0.015)
     assert found == pytest.approx((after - before) / after, abs=0.015)  # no rule can move less
