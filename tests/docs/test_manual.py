@@ -25,8 +25,10 @@ def anchor(heading: str) -> str:
 
 @cache
 def anchors(page: Path) -> frozenset[str]:
-    headings = re.findall(r"^#+ (.*)$", FENCE.sub("", page.read_text()), re.MULTILINE)
-    return frozenset(map(anchor, headings))
+    """Return the anchors of a page's headings, and those that it declares in HTML."""
+    text = FENCE.sub("", page.read_text())
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    return frozenset([*map(anchor, headings), *re.findall(r'<a id="([^"]+)"></a>', text)])
 
 
 def broken(page: Path, text: str) -> list[str]:

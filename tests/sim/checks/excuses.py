@@ -1,8 +1,9 @@
 """The anomalies that the checker accepts, by name, and how often each one was needed.
 
 Each excuse is one exception in docs/guarantees.md, under the same name, and
-tests/sim/checks/test_guarantees.py keeps the two lists equal. A rule is first checked with no
-excuse at all. An excuse is counted only if the rule fails without it and holds with it.
+tests/sim/checks/test_guarantees.py keeps the two lists equal. The docstrings here add the exact
+conditions that the page leaves out. A rule is first checked with no excuse at all. An excuse is
+counted only if the rule fails without it and holds with it.
 
 A rule takes the set of granted excuses and applies each one only under its own conditions.
 Granting more excuses must never produce a violation that fewer excuses did not.
@@ -24,26 +25,124 @@ class Excuse(StrEnum):
     SLOW_CLIENT_CLOCK = "slow-client-clock"
     REPLACED_ON_FALLBACKS = "replaced-on-fallbacks"
     OWN_WRITE_RETURNS = "own-write-returns"
+    """All of these conditions must hold.
+
+    1. The session wrote the value with a context, and either had another operation on that key in
+       flight at the time, or has used more than `session_keys` other keys since. If the session was
+       then resumed from an exported token, a plain put can be affected too.
+    2. The session then replaced the value with a plain put, and a fallback node helped to
+       acknowledge one of the two writes.
+    3. A put with a context overwrote the plain put before any node had received both the plain put
+       and the original value.
+    """
     LATE_DUPLICATE = "late-duplicate"
+    """Two coordinators have applied one write, and it has dropped out of the key's history.
+
+    Overwriting one copy normally overwrites both, because each version remembers the writes that it
+    replaced: the last four puts with a context, and the plain puts of the last four clients. The
+    copy on a node that was unreachable for longer returns as a sibling. With `resolve = "siblings"`
+    reads return it, and with "newest" it loses to every newer version.
+    """
     PERIODIC_DURABILITY = "periodic-durability"
     EMPTY_REPLICA_ACK = "empty-replica-ack"
     ALL_COPIES_LOST = "all-copies-lost"
     FORGOTTEN_DELETE = "forgotten-delete"
+    """After a tombstone is reaped, only the replicas' node clocks remember the delete.
+
+    A replica discards its node clock when it may have lost data. If all replicas do so at about the
+    same time, a copy of a data directory from before the delete brings the value back. A single
+    replica also discards it when it finds a damaged record, and gets it back within seconds. That
+    matters only if the old copy starts in this interval, and can reach only that replica.
+    """
     MIXED_REPLICATION = "mixed-replication"
+    """A replica does not adopt the node clock of a replica that stores fewer keyspaces.
+
+    A replica that is new, or has lost its own node clock, may therefore never learn of a reaped
+    delete.
+    """
     SESSION_OVERFLOW = "session-overflow"
+    """Beyond its `session_keys` most recent keys, a session keeps one watermark per partition.
+
+    A watermark has an entry for each actor, and a restarted node is a new actor. The session drops
+    the oldest entries beyond `session_partition_pairs` in one partition, or `session_pairs` in all.
+    """
     SESSION_RESET = "session-reset"
     EXPIRY_CLOCK_SKEW = "expiry-clock-skew"
     TOUCH_MISSES_SIBLING = "touch-misses-sibling"
     MIXED_WRITES = "mixed-writes"
+    """A key, or one member of a typed key, has received both plain and conditional writes.
+
+    A conditional call still sees every plain write that w of the key's own replicas acknowledged
+    before the call began, and an overlapping plain write is normally ordered after the call. A
+    plain write erases the outcomes that the key remembers, so a retry can end as uncertain. The
+    retry is applied twice only if the plain write came from a client whose clock is behind.
+
+    A read returns a replaced value only during or after a failure of a node or a link, and only if
+    a plain write to the same key did one of the following.
+
+    - It overlapped a conditional call, or followed one that ended without a result.
+    - It was retried, was stored as a hint, or has an uncertain outcome.
+    - It was written while a replica was catching up, or a replica lost data afterwards.
+
+    Such a write can be lost, a value can outlive such a delete, and the exceptions for plain writes
+    apply to the conditional calls too. A push is a plain write, so a pop that fails can in
+    principle remove an item that has reached only a minority of its replicas. A conditional command
+    that overlaps the key's DEL, such as ZINCRBY, can leave its member in place.
+    """
     UNDETECTED_ROLLBACK = "undetected-rollback"
+    """A node takes part in conditional calls although it has forgotten writes that it accepted.
+
+    Any peer that has seen the node run since the copy was made reports the rollback, and the node
+    then catches up first. A copy is therefore safe if it was made before the node's latest run, and
+    the node can reach all other nodes when it starts. Otherwise the keys that this node replicates
+    are affected, each from the first conditional call in which the node takes part. A plain get of
+    these keys can miss a conditional write even before that call.
+    """
     LOST_DOT = "lost-dot"
+    """The node clocks have a gap below one of a key's writes, so its tombstones are never reaped.
+
+    A gap remains if all of these conditions hold.
+
+    1. A write that a node coordinates, or a failed proposal, reaches no other replica.
+    2. A later write of the same process in the same partition does reach another replica.
+    3. Before anti-entropy has closed the gap, the node loses its data or the partition, or loses
+       the first write in a power failure.
+
+    Keys that only other nodes, or the restarted node, have written are not affected. Each affected
+    key keeps one tombstone on each replica: about 200 bytes for a lock that was taken once, and up
+    to 11 kB for a busy one. No command removes it, because the missing write could be an older
+    value of the key, which a hint or an old disk could still bring back.
+    """
     COUNTER_ROLLBACK = "counter-rollback"
     COUNTER_CLOCK_SKEW = "counter-clock-skew"
+    """A client's last increment reaches no replica or fallback node within the grace period.
+
+    A clock that is behind causes this only until its node has noticed the error. The client's
+    earlier increments come back only if the counter was removed in the meantime.
+    """
     COUNT_RACES_DELETE = "count-races-delete"
+    """An incremented field, or one node's part of a HyperLogLog, is removed as a whole.
+
+    The time at which it began decides whether a removal covers it. The race also exists in reverse,
+    if the increment has not reached all replicas when the removal runs.
+    """
     TYPED_CLOCK_SKEW = "typed-clock-skew"
     TYPED_ROLLBACK = "typed-rollback"
     LOST_LATCH = "lost-latch"
+    """A replica has dropped the latches of a command that is still running.
+
+    It does so shortly after the node's connection breaks, or after twice `silence_ms` without a
+    message. After a replica's restart or disconnection, commands overlap only if a waiting command
+    reaches the next replica first.
+    """
     POP_IN_DOUBT = "pop-in-doubt"
+    """A pop writes a pop claim, replies, and removes the pop claim, but failed before the last
+    step.
+
+    The item that is offered again can also outlive a DEL that was still in a hint. An LMOVE that is
+    completed after such a failure puts its item into the destination a second time only if the
+    first copy has been popped and its tombstone reaped.
+    """
 
 
 Granted = frozenset[Excuse]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import pytest
@@ -25,28 +25,32 @@ pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).parents[3] / "docs" / "guarantees.md").read_text()
 PROMISES, EXCEPTIONS = PAGE.split("\n## Exceptions\n")
-OVERVIEW, PROMISES = PROMISES.split("\n## Durability\n")
-AVAILABILITY = [
-    [cell.strip() for cell in line.strip("|").split("|")]
+AVAILABILITY = sorted(
+    list(case)
     for line in PAGE.splitlines()
-    if re.match(r"\| \d+ \| \d+ \|", line)
-]
+    if re.match(r"\| \d", line)
+    for case in product(*(cell.strip().split(" or ") for cell in line.strip("|").split("|")))
+)
+"""The cases of the availability table. A cell such as "3 or 5" stands for two cases."""
 SECOND_US = 1_000_000
 
 
-def test_the_page_lists_exactly_the_excuses_of_the_checker():
-    assert re.findall(r"^### (.+)$", EXCEPTIONS, re.MULTILINE) == list(Excuse)
+def test_the_page_lists_exactly_the_excuses_of_the_checker_each_with_cause_and_remedy():
+    rows = [line for line in EXCEPTIONS.splitlines() if line.startswith("| ")][1:]
+    row = re.compile(r'\| <a id="(.+)"></a>\1 \| [^|]+ \| [^|]+ \|')
+    found = [row.fullmatch(line) for line in rows if not line.endswith("** | | |")]
+    assert all(found)
+    assert sorted(match[1] for match in found) == sorted(Excuse)
 
 
 @pytest.mark.parametrize("excuse", Excuse)
-def test_each_exception_is_linked_from_the_overview_and_from_a_guarantee(excuse):
-    assert f"[{excuse}](#{excuse})" in OVERVIEW
+def test_each_exception_is_linked_from_a_guarantee(excuse):
     assert f"[{excuse}](#{excuse})" in PROMISES
 
 
 def test_the_availability_table_has_a_row_for_each_case():
     assert [row[:3] for row in AVAILABILITY] == [
-        [nodes, down, quorum] for nodes in "35" for down in "123" for quorum in ("strict", "sloppy")
+        [nodes, down, quorum] for nodes in "35" for down in "123" for quorum in ("sloppy", "strict")
     ]
 
 
