@@ -129,7 +129,7 @@ def cancel_and_resume(operator, change: str) -> None:
 def test_the_scaling_guide_from_top_to_bottom(operator):
     page = blocks("operate/scaling.md")
     operator.run(page.pop("Scaling: adding, removing and replacing nodes"))
-    assert "no data to move" in operator.run(page.pop("Regrouping an upgraded cluster"))
+    assert "no data to move" in operator.run(page.pop("Regrouping"))
     adding = page.pop("Adding a node")
 
     def prepare(machine: int) -> None:
