@@ -14,6 +14,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import (
     ServerReflectionResponse,
 )
 
+from kvnode.core.settings import Limits
 from kvproto import kv_pb2, page_pb2, peer_pb2
 from kvproto.messages import MESSAGE_BYTES_MAX
 from tests.support.clients.wire import TIMEOUT_S, call
@@ -69,9 +70,9 @@ def test_every_proto_file_names_the_go_package_of_the_manual(module):
 
 
 def documented_bytes(message: str) -> int:
-    """Return the default limit of a "request", "value" or "response" in the manual's table."""
+    """Return the default limit of a "request" or a "response" in the manual's table."""
     limits = re.findall(r"(?m)^\|.*?(\d+) MiB (?:by default|\|)", section("Message size limits"))
-    return int(dict(zip(("request", "value", "response"), limits, strict=True))[message]) << 20
+    return int(dict(zip(("request", "response"), limits, strict=True))[message]) << 20
 
 
 def put_of_size(size: int) -> kv_pb2.PutRequest:
@@ -88,8 +89,8 @@ def test_a_request_above_the_documented_limit_is_refused_by_grpc(channel):
     assert (refusal.code, refusal.failure) == (grpc.StatusCode.RESOURCE_EXHAUSTED, None)
 
 
-def test_a_value_above_the_documented_limit_is_an_invalid_argument(channel):
-    limit = documented_bytes("value")
+def test_a_value_above_value_bytes_is_an_invalid_argument(channel):
+    limit = Limits().value_bytes
     assert call(channel, "KV/Put", kv_pb2.PutRequest(key=b"k", value=bytes(limit))).acked_by
     refusal = call(channel, "KV/Put", kv_pb2.PutRequest(key=b"k", value=bytes(limit + 1)))
     assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
