@@ -10,13 +10,16 @@ import hashlib
 import math
 import operator
 import pickle
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends import cache as cache_sessions
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
+
+# isort: split
+from asgiref.sync import sync_to_async  # It comes with Django, whose absence is the clearer error.
 
 from kvclient._api.cache_store import CacheStore
 from kvclient._calls import validation
@@ -33,6 +36,8 @@ _KEYSPACE = "django"
 _OPTIONS = ("keyspace", "password")
 _PREFIX = b"django:"
 """Begins every stored key, so that `clear` cannot delete anything that Django has not written."""
+_SESSION_KEY = re.compile(r"(django\.contrib\.sessions\.cache(d_db)?)(.+)", re.DOTALL)
+"""The key of a session, which ends in the user's cookie. `cached_db` keeps only a copy here."""
 
 _stores: dict[tuple[str, str, str | None], CacheStore] = {}
 """The stores of this process. Django creates a backend for each thread or asynchronous request."""
@@ -73,23 +78,24 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        """Store a value."""
+        """Store a value. One that is too large only deletes the old value."""
         name, stored = self._key(key, version), _encode(value)
         if ttl := self._ttl(timeout):
-            self._store.set(name, stored, ttl)
+            self._store.set(name, stored, ttl, required=_is_only_copy(key))
         else:
             self._store.delete(name)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store several values. The list of failed keys is empty, because a failure is raised."""
-        values = {self._key(key, version): _encode(value) for key, value in data.items()}
-        if ttl := self._ttl(timeout):
-            self._store.set_many(values, ttl)
-        else:
+        """Store several values, and return the keys of those that are too large."""
+        keys = {self._key(key, version): key for key in data}
+        values = {name: _encode(data[key]) for name, key in keys.items()}
+        if not (ttl := self._ttl(timeout)):
             self._store.delete_many(list(values))
-        return []
+            return []
+        results = zip(keys.values(), self._store.set_many(values, ttl), strict=True)
+        return [key for key, is_stored in results if not is_stored]
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -97,7 +103,7 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
         """Atomically store a value if the key is absent, and return whether it was."""
         name, stored = self._key(key, version), _encode(value)
         if ttl := self._ttl(timeout):
-            return self._store.add(name, stored, ttl)
+            return self._store.add(name, stored, ttl, required=_is_only_copy(key))
         return self._store.get(name) is None
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -167,6 +173,9 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
 
     def _key(self, key: Any, version: int | None) -> bytes:
         """Return the stored key. Only keys that end in a digest have the maximum length."""
+        if session := _SESSION_KEY.fullmatch(str(key)):  # The web UI and the logs show keys.
+            cookie = session[3].encode("utf-8", "surrogatepass")
+            key = f"{session[1]}:{hashlib.sha256(cookie).hexdigest()}"
         text: str = self.make_and_validate_key(key, version)
         name = _PREFIX + text.encode("utf-8", "surrogatepass")
         if len(name) < KEY_BYTES:
@@ -202,6 +211,12 @@ class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc]
     async def aload(self) -> Any:
         """Run `load` in a thread."""
         return await sync_to_async(self.load)()
+
+
+def _is_only_copy(key: Any) -> bool:
+    """Return whether a key holds a session that no database has."""
+    session = _SESSION_KEY.fullmatch(str(key))
+    return session is not None and not session[2]
 
 
 def _shared_store(location: str | Iterable[str], options: Mapping[str, Any]) -> CacheStore:

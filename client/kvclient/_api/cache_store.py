@@ -8,10 +8,13 @@ Invariants:
 - No key gets a plain write.
 - A write takes effect at most once, however often it is retried.
 - A failure is raised, and is never returned as an absent key.
+- A value that the nodes refuse, as they do one that is too large, is left out of the cache together
+  with the value that it was to replace. Only a `required` value raises the error.
 """
 
 from __future__ import annotations
 
+import logging
 import random
 import threading
 import time
@@ -28,6 +31,8 @@ from kvclient._calls.connection_base import LEAST_S
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient.errors import (
     ConditionFailed,
+    InvalidRequest,
+    KVError,
     Overloaded,
     PartialFailure,
     PermissionDenied,
@@ -39,6 +44,7 @@ from kvclient.errors import (
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
 
 T = TypeVar("T")
+log = logging.getLogger("kvclient")
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
 _CONCURRENT_WRITES = 16
@@ -104,19 +110,33 @@ class CacheStore(ForkAware):
 
         return self._retry(read)
 
-    def set(self, key: bytes, value: bytes, ttl: float) -> None:
-        """Store a value."""
-        self._retry(lambda db, left_s: db.overwrite(key, value, ttl, left_s))
+    def set(self, key: bytes, value: bytes, ttl: float, *, required: bool = False) -> bool:
+        """Store a value, and return whether the nodes have accepted it."""
+        try:
+            self._retry(lambda db, left_s: db.overwrite(key, value, ttl, left_s))
+        except InvalidRequest as error:
+            if required:
+                raise
+            self.delete(key)
+            _warn_of_refusal(key, error)
+            return False
+        return True
 
-    def set_many(self, values: Mapping[bytes, bytes], ttl: float) -> None:
-        """Store several values, each by itself."""
-        _for_each(lambda key: self.set(key, values[key], ttl), list(values))
+    def set_many(self, values: Mapping[bytes, bytes], ttl: float) -> list[bool]:
+        """Store several values, each by itself, and return the results of `set`."""
+        return _for_each(lambda key: self.set(key, values[key], ttl), list(values))
 
-    def add(self, key: bytes, value: bytes, ttl: float) -> bool:
-        """Store a value if the key is absent, and return whether it was."""
-        return self._holds(
-            lambda db, left_s: db.put_if(key, value, absent=True, ttl=ttl, timeout=left_s)
-        )
+    def add(self, key: bytes, value: bytes, ttl: float, *, required: bool = False) -> bool:
+        """Store a value if the key is absent, and return whether it was stored."""
+        try:
+            return self._holds(
+                lambda db, left_s: db.put_if(key, value, absent=True, ttl=ttl, timeout=left_s)
+            )
+        except InvalidRequest as error:
+            if required or self._client is None:  # Without a client, the settings are at fault.
+                raise
+            _warn_of_refusal(key, error)
+            return False
 
     def incr(self, key: bytes, amount: int) -> int:
         """Add to a decimal integer, and return the sum.
@@ -217,6 +237,9 @@ class CacheStore(ForkAware):
             if self._client is None:
                 self._client = self._connect(timeout=max(LEAST_S, deadline - time.monotonic()))
             return self._client
+        except KVError as error:
+            # Django's error reports show every frame's variables, and some hold the password.
+            raise error.with_traceback(None) from None
         finally:
             self._connecting.release()
 
@@ -230,7 +253,11 @@ class CacheStore(ForkAware):
             ) from error
 
 
-def _for_each(write: Callable[[bytes], object], keys: Sequence[bytes]) -> None:
+def _warn_of_refusal(key: bytes, error: InvalidRequest) -> None:
+    log.warning("the value of %r was not cached: %s", key, error)
+
+
+def _for_each(write: Callable[[bytes], T], keys: Sequence[bytes]) -> list[T]:
     """Write the keys concurrently, so that they share round trips and syncs. Stop at an error."""
     with ThreadPoolExecutor(_CONCURRENT_WRITES, "kvclient-cache") as pool:
-        list(pool.map(write, keys))
+        return list(pool.map(write, keys))

@@ -41,8 +41,9 @@ _PUT_OPTIONS = {
     "ex px expire expires": "ttl=, in seconds",
     "exat pxat": "ttl=kvclient.ExpiresAt(milliseconds)",
     "keepttl": "keep_ttl=True",
-    "nx": "put_if(key, value, absent=True)",
-    "xx": "put_if(key, value, present=True)",
+    "nx absent": "put_if(key, value, absent=True)",
+    "xx present": "put_if(key, value, present=True)",
+    "version equals": "put_if() with that condition",
 }
 
 
@@ -114,6 +115,9 @@ class Advice:
             if advice := _look_up(_INSTEAD, name):
                 # Without a name, the traceback suggests no method that merely looks similar.
                 message = f"{type(self).__name__!r} object has no attribute {name!r}: use {advice}"
+                raise AttributeError(message, name=None)
+            if not name.startswith("_") and hasattr(type(vars(self).get("raw")), name):
+                message = f"a typed view has no attribute {name!r}: use view.raw.{name}"
                 raise AttributeError(message, name=None)
             # Repeat the lookup, so that an AttributeError from within a property is not masked.
             return object.__getattribute__(self, name)

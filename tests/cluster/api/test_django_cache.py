@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import traceback
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -53,6 +54,36 @@ def db(trio):
 
 def stored(db, cache, key):
     return db.keyspace("django").get_latest(f"django:{cache.make_key(key)}")
+
+
+def test_a_value_that_is_too_large_is_a_miss_and_leaves_no_stale_value(cache, caplog):
+    large = "x" * (2 << 20)
+    cache.set_many({"one": "old", "many": "old"})
+    cache.set("one", large)
+    assert cache.set_many({"many": large, "small": 1}) == ["many"]
+    assert not cache.add("added", large)
+    assert cache.get_or_set("computed", large) == large
+    assert cache.get_many(["one", "many", "small", "added", "computed"]) == {"small": 1}
+    assert len(caplog.records) == 4
+
+
+def test_a_session_is_never_dropped_and_its_cookie_is_not_stored(cache, db):
+    key = "django.contrib.sessions.cache" + "secretcookie"
+    cache.set(key, "old")
+    for write in (cache.set, cache.add):
+        with pytest.raises(kvclient.InvalidRequest):
+            write(key, "x" * (2 << 20))
+    assert cache.get(key) == "old"
+    assert not any(b"secretcookie" in each for each in db.keyspace("django"))
+
+
+def test_no_frame_of_a_failed_connection_holds_the_password(tmp_path):
+    url = f"kvnode://web@127.0.0.1:1?tls={tmp_path}"
+    cache = KvnodeCache(url, {"OPTIONS": {"password": "hidden"}})
+    with pytest.raises(kvclient.InvalidRequest) as raised:
+        cache.add("k", 1)
+    report = traceback.TracebackException.from_exception(raised.value, capture_locals=True)
+    assert "hidden" not in "".join(report.format())
 
 
 def test_values_keep_their_type(cache):

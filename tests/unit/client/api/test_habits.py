@@ -71,6 +71,13 @@ def test_a_wrong_call_says_what_to_write_and_writes_nothing(db, attempt, instead
     assert db.get("k") is None
 
 
+def test_a_method_of_another_object_is_pointed_out(db):
+    with pytest.raises(AttributeError, match=re.escape("view.raw.as_model")):
+        db.as_json().as_model(int)
+    with pytest.raises(kvclient.InvalidRequest, match="one URL"):
+        kvclient.AsyncClient(["kvnode://127.0.0.1:1/a", "kvnode://127.0.0.1:2/a"])
+
+
 def test_advice_is_for_absent_methods_and_names_existing_ones(db):
     other = kvclient.AsyncClient("127.0.0.1:1")
     for handle in (db, db.as_json(), db.collection("c"), other, other.as_text()):

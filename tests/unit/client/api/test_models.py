@@ -6,7 +6,9 @@ import pickle
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel, Field, SecretStr, computed_field
@@ -45,6 +47,24 @@ class Account(BaseModel, extra="forbid"):
         return f"user {self.user_id}"
 
 
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 100
+
+
+class Upload(BaseModel):
+    data: bytes = b""
+    owner: str = Field("", exclude=True)
+    details: dict[str, Any] = {}
+
+
+class Image(BaseModel, ser_json_bytes="base64", val_json_bytes="base64"):
+    data: bytes
+
+
 WHEN = datetime(2024, 2, 29, 1, 2, 3, 4, tzinfo=UTC)
 ORDER = Order(UUID(int=7), WHEN, [Line("thé", Decimal("0.10"))], {"a", "b"})
 
@@ -58,6 +78,8 @@ ORDER = Order(UUID(int=7), WHEN, [Line("thé", Decimal("0.10"))], {"a", "b"})
         (Line | GiftLine, GiftLine("tea", Decimal(1), "hello")),
         (dict[int, Decimal], {2: Decimal("1E+30"), 1: Decimal("0.1000000000000000000001")}),
         (str, "**********"),
+        (Image, Image(data=b"\x89PNG")),
+        (Upload, Upload(data=b"text", details={"a": [1, None]})),
     ],
 )
 def test_a_value_comes_back_as_it_was_stored(db, model, value):
@@ -98,6 +120,28 @@ def test_a_value_that_could_not_be_read_back_is_not_sent(db, cluster, model, val
 def test_only_a_type_that_can_be_converted_is_a_model(db, model):
     with pytest.raises(TypeError, match="as_model"):
         db.as_model(model)
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        (Price(1), "'cents'"),
+        (Upload(owner="ada"), "'owner'"),
+        (Upload(details={"at": WHEN}), r"'details\.at'.*datetime"),
+        (Upload(details={"size": math.nan}), r"'details\.size'"),
+        (Upload(data=b"\x89PNG"), "base64"),
+    ],
+)
+def test_a_value_that_would_change_is_refused_with_the_cause(db, value, message):
+    with pytest.raises(InvalidRequest, match=message):
+        db.as_model(type(value)).put("k", value)
+    assert "k" not in db
+
+
+def test_a_time_in_the_hour_that_its_zone_repeats_is_stored(db):
+    when = datetime(2024, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    db.as_model(datetime)["k"] = when
+    assert db.as_model(datetime)["k"].timestamp() == when.timestamp()
 
 
 def test_a_value_that_does_not_fit_names_the_key_and_the_field_but_not_the_value(db):
