@@ -1328,7 +1328,7 @@ Global___ConditionalResponse: _TypeAlias = ConditionalResponse  # noqa: Y015
 class PipelineRequest(_message.Message):
     """---- pipeline -------------------------------------------------------------------------------
 
-    One frame of operations. Over gRPC's own transport, a frame may have at most max(value_bytes, frame_bytes) plus 1
+    One frame of operations. Over gRPC's own transport, a frame may have at most max(2 * value_bytes, frame_bytes) plus 1
     MiB. A larger frame ends the stream.
     """
 

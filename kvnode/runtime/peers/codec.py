@@ -2,7 +2,7 @@
 
 Protobuf objects never pass beyond this layer into the core. A deadline is sent as the time
 remaining, so the clocks of two nodes are never compared. Decoding returns what was encoded, except
-for the time that has passed. See docs/internals/storage-format.md.
+for the time that has passed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Encodes and decodes the anti-entropy messages between replicas.
 
 Each kind of message has its own repeated field, with one row per message and columns inside a row.
-A message with inconsistent or oversized columns is rejected. See docs/internals/storage-format.md.
+A message with inconsistent or oversized columns is rejected.
 """
 
 from __future__ import annotations

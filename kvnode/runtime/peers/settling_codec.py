@@ -1,7 +1,7 @@
 """Encodes and decodes the messages with which replicas permanently resolve (settle) conflicts.
 
 Settling a conflict logs the losing siblings and then removes them. Each kind of message has its own
-repeated field, with one row per message. See docs/internals/storage-format.md.
+repeated field, with one row per message.
 """
 
 from __future__ import annotations

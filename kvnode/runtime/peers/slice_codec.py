@@ -1,8 +1,7 @@
 """Encodes and decodes the requests for slices of a key range, from which scan pages are built.
 
 A slice request is sent as an anti-entropy keys request with extra fields. A node too old to know
-slices answers it as a keys request, which shows the sender that the node is old. See
-docs/internals/storage-format.md.
+slices answers it as a keys request, which shows the sender that the node is old.
 """
 
 from __future__ import annotations
