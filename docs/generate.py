@@ -5,6 +5,9 @@ Run it with `python3 dev.py docs`. The pages come from kvclient's docstrings, th
 parsers, the settings tables, the constants and the table of Redis commands. For the metrics, it
 starts a temporary node on loopback and reads its /metrics. The output is the same on every
 supported version of Python. Name pages, such as redis.md, to generate only those.
+
+Every docstring and every `--help` is complete by itself, so they repeat each other. The pages
+describe a shared argument, error, option or method once, and refer to that description.
 """
 
 from __future__ import annotations
@@ -19,10 +22,11 @@ import re
 import ssl
 import sys
 import textwrap
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from http.client import HTTPSConnection
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +43,7 @@ from kvnode.redis.commands import catalog
 from kvnode.redis.execution.refusals import REFUSED
 from kvnode.redis.execution.table import Command, all_commands
 from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, TYPED_KEY_BYTES_MAX
+from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX
 from kvnode.runtime.settings import keys, toml
 from kvproto.parts import PART_BYTES
 
@@ -47,6 +52,8 @@ NOTICE = "<!-- Generated from the source by `python3 dev.py docs`. Do not edit. 
 
 Blocks = Iterator[str]
 """Markdown paragraphs, headings, tables and code blocks."""
+Entry = tuple[str, str]
+"""The name of an argument, an error or an option, and its description."""
 
 # ---- Markdown ------------------------------------------------------------------------------------
 
@@ -68,22 +75,48 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
 
 
-def docstring_blocks(docstring: str | None) -> Blocks:
-    """Convert a Google-style docstring to Markdown."""
-    for paragraph in filter(None, re.split(r"\n\n+", inspect.cleandoc(docstring or ""))):
+def paragraphs(docstring: str | None) -> list[str]:
+    """Split a docstring at its blank lines."""
+    return [*filter(None, re.split(r"\n\n+", inspect.cleandoc(docstring or "")))]
+
+
+def entries_of(paragraph: str) -> list[Entry]:
+    """Return the entries of a section such as `Args:`, or none for any other paragraph."""
+    section = SECTION.match(paragraph)
+    if not section or section[1] in ("Returns", "Yields"):
+        return []
+    found = [one_line(each).partition(": ") for each in re.split(r"\n    (?=\S)", section[2])]
+    return [(name.replace("\\", ""), text) for name, _, text in found] if found[0][1] else []
+
+
+def entry_items(_heading: str, entries: Sequence[Entry]) -> list[str]:
+    """Return one list item for each entry."""
+    return [f"`{name}`: {text}" for name, text in entries]
+
+
+def docstring_blocks(
+    docstring: str | None, items: Callable[[str, Sequence[Entry]], list[str]] = entry_items
+) -> Blocks:
+    """Convert a Google-style docstring to Markdown. `items` formats the entries of a section."""
+    for paragraph in paragraphs(docstring):
         if section := SECTION.match(paragraph):
             heading, body = section.groups()
-            entries = re.split(r"\n    (?=\S)", body)
-            if heading in ("Returns", "Yields") or ":" not in entries[0]:
-                yield f"**{heading}:** {one_line(body)}"
-                continue
-            items = [re.sub(r"^([\w*, .]+):", r"`\1`:", entry) for entry in entries]
-            yield f"**{heading}:**"
-            yield "\n".join(f"- {one_line(item)}" for item in items)
+            entries = entries_of(paragraph)
+            shown = items(heading, entries) if entries else [one_line(body)]
+            if not entries or (len(shown) == 1 and ": " not in shown[0]):
+                yield f"**{heading}:** {shown[0]}"
+            elif shown:
+                yield f"**{heading}:**"
+                yield "\n".join(f"- {item}" for item in shown)
         elif paragraph.startswith("    "):
             yield f"```python\n{textwrap.dedent(paragraph)}\n```"
         else:
             yield "\n".join(map(one_line, re.split(r"\n(?=- )", paragraph)))
+
+
+def link(heading: str, text: str = "") -> str:
+    """Return a link to a heading of the same page."""
+    return f"[`{text or heading}`](#{heading.lower().replace('.', '').replace(' ', '-')})"
 
 
 def amount(value: object, unit: str = "") -> str:
@@ -105,6 +138,60 @@ MAIN_CLASSES = (
     "Listing", "Lease",
 )  # fmt: skip
 CONSTRUCTED_BY_USERS = ("Client", "Cluster", "TLS")
+
+COMMON_ARGUMENTS = {
+    "key": ("The key, as str or bytes.",),
+    "field": ("A field of a hash, as str or bytes.", "The field."),
+    "member": ("A member of a set or a sorted set, as str or bytes.", "The member."),
+    "timeout": (
+        "Seconds for the whole call, including retries. Defaults to the client's timeout.",
+        "Seconds for the whole call, including retries.",
+    ),
+    "r": ("Replicas that must answer. Defaults to the keyspace's r.",),
+    "w": ("Acknowledgements to wait for. Defaults to the keyspace's w.",),
+    "consistency": ("`local`, `global` or `each`. Defaults to the client's or keyspace's level.",),
+    "prefix": (
+        "Include only the keys that begin with this.",
+        "List only the keys that begin with this.",
+    ),
+    "start": ("The first key, inclusive. None means no bound.",),
+    "end": ("The end key, exclusive. None means no bound, and an empty key matches nothing.",),
+    "cursor": ("The `cursor` of an earlier listing of the same keys, to continue it.",),
+}
+"""For each argument, its description on the page, and other docstring texts that this replaces."""
+COMMON_ERRORS = {
+    "`KVError`": (
+        (
+            "Any failure that the method does not list. Nothing was written. A scan raises "
+            "it during iteration, if a page could not be read."
+        ),
+        "The read failed.",
+        "Any other failure. Nothing was written.",
+        "Any other failure. Nothing was changed.",
+        "Any other failure. Nothing was deleted.",
+        "During iteration, if a page could not be read.",
+    ),
+    "`Uncertain`": (
+        "The write may or may not have been applied.",
+        "The change may or may not have been made.",
+    ),
+    "`Uncertain` (not idempotent)": (
+        "The call may have been applied, so repeating it may apply it twice.",
+    ),
+    "`Uncertain` (partial)": ("Some members may have been written. The call can be repeated.",),
+    "`InvalidRequest`": (
+        "An argument is invalid, such as a cursor, or a key or a name that is empty or too long.",
+        "An argument is invalid.",
+        "An argument or the cursor is invalid.",
+        "The key is empty or too long.",
+        "The name is empty or too long.",
+    ),
+    "`PermissionDenied`": ("The user lacks the `admin` right.",),
+    "`Unavailable`": ("A majority of the nodes could not be reached. Nothing was changed.",),
+}
+"""The same for errors, by the label with which a method names them."""
+SHARED_ENTRIES_MIN = 3
+"""A method or a command refers to an earlier one if they share this many entries."""
 
 
 def signature(name: str, function: Callable[..., object]) -> str:
@@ -189,6 +276,63 @@ def without_attributes(cls: type) -> str:
     return ATTRIBUTES.sub("", inspect.cleandoc(cls.__doc__ or "")).strip()
 
 
+def common_label(heading: str, entry: Entry) -> str | None:
+    """Return the label of an argument or an error if it has its common meaning."""
+    name, text = entry
+    if heading == "Args":
+        return name if text in COMMON_ARGUMENTS.get(name, ()) else None
+    labels = (label for label, texts in COMMON_ERRORS.items() if text in texts)
+    return next((label for label in labels if label.startswith(f"`{name}`")), None)
+
+
+def specific_entries(member: object) -> list[Entry]:
+    """Return those arguments and errors of a method that do not have their common meaning."""
+    return [
+        entry
+        for paragraph in paragraphs(member.__doc__)
+        for entry in entries_of(paragraph)
+        if not common_label(paragraph.partition(":")[0], entry)
+    ]
+
+
+def closest(entries: Sequence[Entry], earlier: Mapping[str, Sequence[Entry]]) -> str | None:
+    """Return the earlier method or command that shares the most entries, if it shares enough."""
+    counts = {title: len({*entries} & {*theirs}) for title, theirs in earlier.items()}
+    best = max(counts, key=counts.__getitem__, default=None)
+    return best if best and counts[best] >= SHARED_ENTRIES_MIN else None
+
+
+def method_blocks(member: object, namesakes: Mapping[str, Sequence[Entry]]) -> Blocks:
+    """Convert a method's docstring, without repeating the common entries or a namesake's.
+
+    `namesakes` has the entries that were written out for earlier methods of the same name.
+    """
+    source = closest(specific_entries(member), namesakes)
+
+    def items(heading: str, entries: Sequence[Entry]) -> list[str]:
+        labels = {entry: common_label(heading, entry) for entry in entries}
+        shared = [entry for entry in entries if source and entry in namesakes[source]]
+        shown = entry_items(heading, [e for e in entries if not labels[e] and e not in shared])
+        if source and shared:
+            shown.append(f"{', '.join(f'`{name}`' for name, _ in shared)}: As for {link(source)}.")
+        if heading == "Raises" and any(labels.values()):
+            shown.append(", ".join(filter(None, labels.values())))
+        return shown
+
+    return docstring_blocks(member.__doc__, items)
+
+
+def inherited(cls: type, homes: Mapping[str, type]) -> Blocks:
+    """Link to the methods of a class that are described under other classes, given by `homes`."""
+    others = {name: home for name, home in homes.items() if home is not cls}
+    bases = [base for base in cls.__mro__[1:] if base in others.values()]
+    if bases and {*bases} == {*others.values()}:
+        yield f"It also has the methods of {' and '.join(link(base.__name__) for base in bases)}."
+    elif others:
+        links = (link(f"{home.__name__}.{name}", name) for name, home in others.items())
+        yield f"It also has {', '.join(links)}."
+
+
 def class_blocks(cls: type, home_of: Mapping[object, type]) -> Blocks:
     """Describe a class. `home_of` gives the class under which a shared method is described."""
     yield f"### {cls.__name__}"
@@ -203,23 +347,37 @@ def class_blocks(cls: type, home_of: Mapping[object, type]) -> Blocks:
             for name, (kind, doc) in fields.items()
         )
     members = public_members(cls)
-    shared = {name: home_of.get(member, cls) for name, member in members.items()}
-    links = [
-        f"[`{name}`](#{home.__name__.lower()}{name})"
-        for name, home in shared.items()
-        if home is not cls
-    ]
-    if links:
-        yield f"It also has {', '.join(links)}."
+    homes = {name: home_of.get(member, cls) for name, member in members.items()}
+    yield from inherited(cls, homes)
     for name, member in members.items():
-        if shared[name] is cls:
-            yield f"#### {cls.__name__}.{name}"
-            if isinstance(member, property):
-                assert member.fget is not None
-                yield f"Property of type `{member.fget.__annotations__['return']}`."
-            else:
-                yield signature(name, member)
+        if homes[name] is not cls:
+            continue
+        yield f"#### {cls.__name__}.{name}"
+        if isinstance(member, property):
+            assert member.fget is not None
+            yield f"Property of type `{member.fget.__annotations__['return']}`."
+        else:
+            yield signature(name, member)
+        if member not in home_of:
             yield from docstring_blocks(member.__doc__)
+            continue
+        earlier = takewhile(lambda each: each[1] is not cls, home_of.items())
+        namesakes = {
+            f"{home.__name__}.{name}": specific_entries(other)
+            for other, home in earlier
+            if getattr(other, "__name__", None) == name
+        }
+        yield from method_blocks(member, namesakes)
+
+
+def common_blocks() -> Blocks:
+    """Describe the arguments and errors that many methods share."""
+    yield "## Common arguments and errors"
+    yield "An argument that a method does not describe has the meaning in this table."
+    rows = [(f"`{name}`", texts[0]) for name, texts in COMMON_ARGUMENTS.items()]
+    yield table(("argument", "meaning"), rows)
+    yield "An error that a method names without a description has the meaning in this table."
+    yield table(("error", "meaning"), [(name, texts[0]) for name, texts in COMMON_ERRORS.items()])
 
 
 def python_page() -> Blocks:
@@ -233,8 +391,11 @@ def python_page() -> Blocks:
     classes: dict[str, type] = {name: getattr(kvclient, name) for name in kvclient.__all__}
     main = [classes.pop(name) for name in MAIN_CLASSES]
     home_of: dict[object, type] = {}
-    for cls in sorted(main, key=lambda cls: (cls is not kvclient.Keyspace, len(cls.__mro__))):
-        home_of = dict.fromkeys(public_members(cls).values(), cls) | home_of
+    for cls in sorted(main, key=lambda cls: sum(base in main for base in cls.__mro__)):
+        for member in public_members(cls).values():
+            home_of.setdefault(member, cls)
+    yield f"The main classes are {', '.join(map(link, MAIN_CLASSES))}."
+    yield from common_blocks()
     yield "## Clients, keyspaces and collections"
     for cls in main:
         yield from class_blocks(cls, home_of)
@@ -244,7 +405,7 @@ def python_page() -> Blocks:
         "Await the methods that send requests, and iterate over scans with `async for`."
     )
     twins = [name for name in MAIN_CLASSES if classes.pop(f"Async{name}", None)]
-    rows = [(f"`Async{name}`", f"[`{name}`](#{name.lower()})") for name in twins]
+    rows = [(f"`Async{name}`", link(name)) for name in twins]
     yield table(("async class", "counterpart"), rows)
     yield "## Results and options"
     for cls in classes.values():
@@ -279,7 +440,7 @@ def errors_page() -> Blocks:
     )
     rows = [
         (
-            f"[`{cls.__name__}`](#{cls.__name__.lower()})",
+            link(cls.__name__),
             *(
                 ("depends on the failed keys",) * 2
                 if cls is kvclient.PartialFailure
@@ -295,6 +456,11 @@ def errors_page() -> Blocks:
 
 
 # ---- the CLI -------------------------------------------------------------------------------------
+
+
+CONNECTION_OPTIONS = ("--data", "--seeds", "--user", "--certs")
+COMMON_OPTION_USES_MIN = 4
+NUMERIC_DEFAULT = re.compile(r" \(default: [\d.]+\)$")
 
 
 def argument_name(action: argparse.Action) -> str:
@@ -315,26 +481,81 @@ def argument_name(action: argparse.Action) -> str:
     return f"{flags} [{value}]" if action.nargs == "?" else f"{flags} {value}"
 
 
-def command_blocks(name: str, parser: argparse.ArgumentParser) -> Blocks:
-    """Describe one command. This avoids `format_help`, whose output depends on Python's version."""
+def shown_actions(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    """Return the arguments that a command's help shows, with the positional ones first."""
     actions = parser._actions  # noqa: SLF001 (argparse has no public way to list them)
     shown = [each for each in actions if each.dest != "help" and each.help != argparse.SUPPRESS]
-    shown.sort(key=lambda each: bool(each.option_strings))
+    return sorted(shown, key=lambda each: bool(each.option_strings))
+
+
+def argument_entries(parser: argparse.ArgumentParser) -> list[Entry]:
+    """Return the name and the help of each argument of a command."""
+    return [(argument_name(each), (each.help or "") % vars(each)) for each in shown_actions(parser)]
+
+
+def flag_of(entry: Entry) -> str:
+    """Return an option's flag without its value."""
+    return entry[0].split()[0].rstrip(",")
+
+
+def without_default(entry: Entry) -> Entry:
+    """Remove a numeric default, in which the uses of one option often differ."""
+    return entry[0], NUMERIC_DEFAULT.sub("", entry[1])
+
+
+def common_options(parsers: Iterable[argparse.ArgumentParser]) -> dict[str, Entry]:
+    """Return the most frequent meaning of each flag that many commands have."""
+    uses = Counter(without_default(each) for one in parsers for each in argument_entries(one))
+    common: dict[str, Entry] = {}
+    for entry, count in uses.most_common():
+        if entry[0].startswith("-") and count >= COMMON_OPTION_USES_MIN:
+            common.setdefault(flag_of(entry), entry)
+    return common
+
+
+def argument_blocks(
+    name: str,
+    entries: Sequence[Entry],
+    common: Mapping[str, Entry],
+    earlier: dict[str, list[Entry]],
+) -> Blocks:
+    """Describe a command's own arguments, and add those that are options to `earlier`.
+
+    Options that are common, or that an earlier command has described, are only named.
+    """
+    usual = [each for each in entries if common.get(flag_of(each)) == without_default(each)]
+    source = closest(entries, earlier)
+    shared = [each for each in entries if source and each in earlier[source]]
+    own = [each for each in entries if each not in usual and each not in shared]
+    earlier[f"kvnode {name}"] = [each for each in own if each[0].startswith("-")]
+    if own:
+        yield table(("argument", "meaning"), [(f"`{each}`", text) for each, text in own])
+    if source:
+        yield f"As for {link(source)}: {', '.join(f'`{flag_of(each)}`' for each in shared)}."
+    defaults = {flag_of(each): each[1].removeprefix(without_default(each)[1]) for each in usual}
+    named = [f"`{flag}`{default}" for flag, default in defaults.items()]
+    if defaults.keys() >= {*CONNECTION_OPTIONS}:
+        others = (each for each in named if each.strip("`") not in CONNECTION_OPTIONS)
+        named = ["the connection options", *others]
+    if named:
+        yield f"[Common options](#common-options): {', '.join(named)}."
+
+
+def usage_blocks(name: str, parser: argparse.ArgumentParser) -> Blocks:
+    """Introduce a command. This avoids `format_help`, whose output depends on Python's version."""
+    shown = shown_actions(parser)
     words = [
         f"[{argument_name(each)}]" if each.nargs in ("?", "*") else argument_name(each)
         for each in shown
         if each.required or not each.option_strings
     ]
-    usage = parser.usage or " ".join(["%(prog)s", *words, "[OPTIONS]"])
+    words += ["[OPTIONS]"] * any(each.option_strings for each in shown)
+    usage = parser.usage or " ".join(["%(prog)s", *words])
     yield f"### kvnode {name}"
     yield f"```text\n{usage % {'prog': parser.prog}}\n```"
     yield one_line(parser.description or "")
     if aliases := [f"`{alias}`" for alias, command in ALIASES.items() if command == name]:
         yield f"Aliases: {', '.join(aliases)}."
-    rows = [(f"`{argument_name(each)}`", (each.help or "") % vars(each)) for each in shown]
-    yield table(("argument", "meaning"), rows)
-    if parser.epilog:
-        yield f"```text\n{parser.epilog.strip(chr(10)) % {'prog': parser.prog}}\n```"
 
 
 def cli_page() -> Blocks:
@@ -345,15 +566,28 @@ def cli_page() -> Blocks:
         "explains the conventions and the exit statuses."
     )
     rows = [
-        (heading, ", ".join(f"[`{name}`](#kvnode-{name.replace(' ', '-')})" for name in names))
+        (heading, ", ".join(link(f"kvnode {name}", name) for name in names))
         for heading, names in GROUPS.items()
     ]
     yield table(("task", "commands"), rows)
     parsers = all_parsers()
+    common = common_options(parsers[name] for names in GROUPS.values() for name in names)
+    yield "## Common options"
+    yield (
+        "Each command names those of these options that it takes. The *connection options* are "
+        f"{', '.join(f'`{flag}`' for flag in CONNECTION_OPTIONS)}."
+    )
+    ordered = [common[flag] for flag in dict.fromkeys([*CONNECTION_OPTIONS, *common])]
+    yield table(("option", "meaning"), [(f"`{option}`", text) for option, text in ordered])
+    earlier: dict[str, list[Entry]] = {}
     for heading, names in GROUPS.items():
         yield f"## {heading}"
         for name in names:
-            yield from command_blocks(name, parsers[name])
+            parser = parsers[name]
+            yield from usage_blocks(name, parser)
+            yield from argument_blocks(name, argument_entries(parser), common, earlier)
+            if parser.epilog:
+                yield f"```text\n{parser.epilog.strip(chr(10)) % {'prog': parser.prog}}\n```"
 
 
 # ---- configuration, limits and metrics -----------------------------------------------------------
@@ -412,6 +646,13 @@ def limits_page() -> Blocks:
         ("Siblings of one key", constants.SIBLINGS_MAX, ""),
         ("Total size of all siblings of one key", constants.RECORD_BYTES_MAX, "bytes"),
         ("Writers that one counter tracks at a time", constants.COUNTER_WRITERS_MAX, ""),
+        ("Name of a typed key, such as a hash or a list", TYPED_KEY_BYTES_MAX, "bytes"),
+        ("Members of a typed key in one reply", REPLY_MEMBERS_MAX, ""),
+        (
+            "Members that `RENAME`, `COPY` or a command that stores its result copies",
+            STORED_MEMBERS_MAX,
+            "",
+        ),
         ("TTL of a value written by kvclient", bounds.TTL_S, "seconds"),
         ("Default TTL of a keyspace", keys.TTL_S_MAX, "seconds"),
         ("Deadline of a request on a node", constants.CLIENT_TIMEOUT_MS_MAX, "ms"),
@@ -475,16 +716,6 @@ def metrics_page() -> Blocks:
 
 # ---- the Redis protocol --------------------------------------------------------------------------
 
-REDIS_ERRORS = (
-    ("NOREPLICAS", "Too few replicas are reachable.", "No"),
-    ("TRYAGAIN", "The node is overloaded, or the command timed out before it wrote.", "No"),
-    ("NOTAPPLIED", "Either of these, if the rest of a pipeline or transaction may write.", "No"),
-    ("UNCERTAIN", "A write was started and could not be confirmed.", "Possibly, or in part"),
-    ("OOM", "A disk or the keyspace is full.", "No"),
-    ("NOAUTH", "The connection has not authenticated.", "No"),
-    ("NOPERM", "The user lacks a right.", "No"),
-)
-
 
 def general_redis_differences() -> dict[str, str]:
     """Return the differences that are not specific to one command, by their subject."""
@@ -498,8 +729,9 @@ def general_redis_differences() -> dict[str, str]:
         "Consistency": "Commands use the keyspace's r and w, and have kvnode's "
         "[guarantees](../guarantees.md). A connection is not a session: it reads its own writes "
         "because r + w > n, which is the default.",
-        "Concurrent clients": "Commands [take turns](../guarantees.md#redis-commands) at their "
-        "keys, except on a node that reaches no majority of a key's replicas, or in a keyspace "
+        "Concurrent clients": "The commands on a key run [one at a time]"
+        "(../guarantees.md#redis-commands), except on a node that reaches no majority of the key's "
+        "replicas, or in a keyspace "
         'with `isolate_commands = false`. There, two callers can both get a reply such as "1 key '
         'deleted", and only a command that needs a majority, such as `SET NX`, chooses one winner.',
         "Several keys": "A command with several keys works key by key. Native calls such as `get` "
@@ -510,9 +742,8 @@ def general_redis_differences() -> dict[str, str]:
         f"`value_bytes` ({amount(limits.value_bytes, 'bytes')} by default) is stored in parts. "
         f"A command of more than `client_bytes` ({amount(limits.client_bytes, 'bytes')} by "
         "default) closes the connection, as malformed input does.",
-        "Sizes in other types": "The key of any type but a string has at most "
-        f"{TYPED_KEY_BYTES_MAX:,} bytes. A member has at most `value_bytes` bytes, and a reply at "
-        f"most {REPLY_MEMBERS_MAX:,} members.",
+        "Sizes in other types": "The key of any type but a string, and the number of members in a "
+        "reply, have [limits](limits.md). A member has at most `value_bytes` bytes.",
         "Cursors": "A cursor is a number below 2^53, without a sign. Others are refused.",
         "Expiry": "Expiry follows the nodes' [clocks](../guarantees.md#ttls). In a keyspace with a "
         "default TTL, a value that is written without an expiry gets that TTL.",
@@ -541,14 +772,11 @@ def redis_page() -> Blocks:
     )
     yield "## Differences that concern all commands"
     yield table(("subject", "behavior"), general_redis_differences().items())
-    yield "A command that fails in the store gets one of these errors. The connection stays open."
-    rows = [(f"`-{code}`", meaning, applied) for code, meaning, applied in REDIS_ERRORS]
-    yield table(("error", "meaning", "was a write applied?"), rows)
     yield "## Served commands"
     yield (
         "The last column says what a command needs [when nodes are down or cut "
-        "off](../guarantees.md#when-nodes-are-down). A command that lacks it gets one of the "
-        "errors above."
+        "off](../guarantees.md#when-nodes-are-down). A command that lacks it gets an "
+        "[error](../redis/README.md#errors) that says whether a write was applied."
     )
     headings = {module.__name__: heading for heading, module in catalog.GROUPS.items()}
     groups: dict[str, list[Command]] = {heading: [] for heading in catalog.GROUPS}

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import re
 
 import pytest
 
 import kvclient
 from docs import generate
-from kvnode.cli.commands import COMMANDS
+from kvnode.cli.commands import COMMANDS, all_parsers
 from kvnode.core.settings import Limits
 
 pytestmark = pytest.mark.slow
@@ -32,6 +33,51 @@ def test_the_sections_of_a_docstring_become_lists():
         "- `key`: The key, as `<bytes>`.\n- `ttl`: Seconds.",
         "**Returns:** A result: its version.",
     ]
+
+
+def sections(blocks):
+    """Return the text below each heading of a page."""
+    parts = re.split(r"^#+ (.*)$", "\n".join(blocks), flags=re.MULTILINE)[1:]
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def test_a_method_describes_only_what_differs_from_the_common_meaning():
+    page = sections(generate.python_page())
+    timeout = "Seconds for the whole call, including retries. Defaults to the client's timeout."
+    assert [title for title, text in page.items() if timeout in text] == [
+        "Common arguments and errors"
+    ]
+    assert "`timeout`:" not in page["RemoteHash.put"]
+    assert "`timeout`: Seconds for each page." in page["Keyspace.keys"]
+    assert "**Raises:** `Uncertain`, `KVError`" in page["RemoteHash.put"]
+    assert "`Uncertain`: The decrement may still be applied." in page["Keyspace.decr"]
+
+
+def test_every_reference_to_another_method_leads_to_the_description():
+    page = sections(generate.python_page())
+    references = re.findall(r"((?:`\w+`(?:, )?)+): As for \[`(.+?)`\]", "".join(page.values()))
+    assert references
+    for names, source in references:
+        for name in names.split(", "):
+            assert re.search(rf"{name}: (?!As for \[)", page[source]), (name, source)
+
+
+def test_a_command_names_every_option_that_its_help_has_and_no_other():
+    page, parsers = sections(generate.cli_page()), all_parsers()
+    connection = ", ".join(f"`{flag}`" for flag in generate.CONNECTION_OPTIONS)
+    for name in COMMANDS:
+        text = page[f"kvnode {name}"].replace("the connection options", connection)
+        lists = re.findall(r"^(?:\| `.*?`|As for .*|\[Common options.*)", text, re.MULTILINE)
+        actions = generate.shown_actions(parsers[name])
+        flags = [each.option_strings[0] for each in actions if each.option_strings]
+        assert sorted(re.findall(r"`(-[\w-]+)", "".join(lists))) == sorted(flags), name
+
+
+def test_a_common_option_is_described_once_and_keeps_the_default_of_each_command():
+    page = sections(generate.cli_page())
+    assert [title for title, text in page.items() if "`--certs DIR`" in text] == ["Common options"]
+    assert "`--timeout` (default: 5.0)" in page["kvnode get"]
+    assert "(default: each)" in page["kvnode backup"]
 
 
 def test_a_pipe_in_a_cell_does_not_split_the_column():
