@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from itertools import tee
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -42,6 +43,7 @@ from bench import (
 )
 from bench.arguments import parser
 from bench.driver import Result, Settings, Side
+from bench.redis_clients import scenario
 from bench.target import BenchError, Target, Wanted, starter
 from kvclient import KVError
 from kvclient.testing.files import KitError
@@ -221,7 +223,7 @@ def compare_and_set(arguments: argparse.Namespace) -> int:
 
 
 def isolation_cost(arguments: argparse.Namespace) -> int:
-    """Print the rates of redis-benchmark with and without isolation, relative to a baseline."""
+    """Print the rates of redis-benchmark with and without isolation."""
     where = _machine(arguments.dir)
     measured = isolation.measure(
         arguments.baseline, seconds=arguments.seconds, rounds=arguments.rounds, parent=arguments.dir
@@ -233,7 +235,7 @@ def isolation_cost(arguments: argparse.Namespace) -> int:
 
 
 def change_feed(arguments: argparse.Namespace) -> int:
-    """Print the cost, the throughput and the delay of the change feed, with their targets."""
+    """Print the cost, the throughput and the delay of the change feed."""
     rows = feed.measure(
         arguments.systems, baseline=arguments.baseline, in_flight=arguments.in_flight,
         keys=arguments.keys, seconds=arguments.seconds, rounds=arguments.rounds,
@@ -278,6 +280,24 @@ def with_sick_node(arguments: argparse.Namespace) -> int:
         rounds=arguments.rounds, parent=arguments.dir,
     )  # fmt: skip
     return _show_rows("sick", arguments, sick.measure(plan, arguments.systems, arguments.only))
+
+
+def redis_libraries(arguments: argparse.Namespace) -> int:
+    """Print what Redis libraries see while nodes fail. Return 1 if kvnode lost or hid a write."""
+    from bench.redis_clients import comparison  # noqa: PLC0415 (redis-py is optional)
+
+    plan = scenario.Plan(
+        failures=arguments.failures, fault=scenario.FAULTS[arguments.fault],
+        down_s=arguments.down_s, callers=arguments.callers, pause_ms=arguments.pause_ms,
+        timeout_s=arguments.timeout_s,
+    )  # fmt: skip
+    measured = comparison.measure(
+        plan, arguments.stores, arguments.clients, is_secured=arguments.tls,
+        down_after_ms=arguments.down_after_ms, libraries=arguments.libraries, report=_print_line,
+    )  # fmt: skip
+    shown, rows = tee(measured)
+    _show_rows("redis-clients", arguments, shown)
+    return int(any(row["lost"] or row["stale"] for row in rows if row["store"] == "kvnode"))
 
 
 def _show_rows(kind: str, arguments: argparse.Namespace, measured: Iterable[dict[str, Any]]) -> int:
@@ -376,6 +396,7 @@ _DOES = {
     "sick": with_sick_node,
     "regions": between_regions,
     "resp": redis_protocol,
+    "redis-clients": redis_libraries,
     "types": typed_keys,
     "page": draw,
     "top": top,

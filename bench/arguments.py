@@ -13,6 +13,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from bench import cas, data_types, feed, profiler
 from bench.compare import FIGURES
+from bench.redis_clients import scenario
 from bench.target import SYSTEMS
 from kvnode.bench import keys
 from kvnode.bench.workload import WORKLOADS
@@ -132,6 +133,24 @@ def _add_cache(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--requests", type=_positive, default=24_000, metavar="N")
     parser.add_argument("--seconds", type=_duration, default=40.0, help="duration of each run")
     _add_folder(parser)
+
+
+def _add_redis_clients(parser: argparse.ArgumentParser) -> None:
+    parser.formatter_class = argparse.ArgumentDefaultsHelpFormatter
+    add, usual = parser.add_argument, scenario.Plan()
+    for name, known in (("stores", scenario.STORES), ("clients", scenario.CLIENTS)):
+        add(f"--{name}", nargs="+", choices=known, default=known, help=f"the {name} to run")
+    add("--fault", choices=scenario.FAULTS, default="kill", help="SIGKILL, SIGTERM or SIGSTOP")
+    add("--failures", type=int, default=usual.failures, help="how many times a machine fails")
+    add("--down-s", type=float, default=usual.down_s, help="how long it stays down at least")
+    add("--callers", type=int, default=usual.callers, help="concurrent callers in each client")
+    add("--pause-ms", type=int, default=usual.pause_ms, help="a caller's pause between writes")
+    add("--timeout-s", type=float, default=usual.timeout_s, help="redis-py's socket timeout")
+    add("--down-after-ms", type=int, default=1_000, help="Sentinel's down-after-milliseconds")
+    add("--tls", action="store_true", help="connect to kvnode with TLS and a password")
+    add("--libraries", type=Path, help="build the workers here, so that later runs start sooner")
+    add("--json", type=Path, metavar="FILE", help="save the results")
+    parser.set_defaults(dir=None)
 
 
 def _add_overload(parser: argparse.ArgumentParser) -> None:
@@ -392,6 +411,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "sick": ("compare the latency with a sick node and with a dead one", _add_sick),
     "regions": ("measure two regions, without and with a delay between them", _add_regions),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
+    "redis-clients": ("run Redis libraries while nodes fail, beside Sentinel", _add_redis_clients),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),

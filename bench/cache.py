@@ -47,23 +47,21 @@ class Outcome(NamedTuple):
 
 def measure(
     *, keys: int, resident: int, requests: int, seconds: float, parent: Path | None
-) -> list[dict[str, str]]:
-    """Return a row for kvnode and one for Redis."""
+) -> Iterator[dict[str, str]]:
+    """Yield a row for kvnode and one for Redis."""
     server = program("redis-server", "redis-server")
     trace = [*islice(cache_trace.requests(keys, seed=1), requests)]
     with _kvnode(resident, parent) as store:
         ours = replay(store, trace, seconds)
     with redis_store(server, ours.resident, parent) as store:
         theirs = replay(store, trace, ours.seconds)
-    return [
-        {
+    for name, each in (("kvnode", ours), ("Redis allkeys-lru", theirs)):
+        yield {
             "cache": name,
             "resident keys": f"{each.resident:,}",
             "hit rate, %": f"{each.hit_rate:.1f}",
             "points above Redis": f"{each.hit_rate - theirs.hit_rate:+.1f}",
         }
-        for name, each in (("kvnode", ours), ("Redis allkeys-lru", theirs))
-    ]
 
 
 def replay(store: Store, trace: Sequence[Request], seconds: float) -> Outcome:

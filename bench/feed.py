@@ -37,15 +37,13 @@ _PLAIN, _FED, _EVENTS = "puts/s without a feed", "puts/s with a feed", "events/s
 _IDLE = f"% of a core with {_WATCHERS} idle watchers, busiest node"
 _CALLS, _OLD_CALLS = "Python calls per put without a feed", "Python calls per put, baseline"
 _PUT, _DELAY = "{}: put p50, ms", "{}: acknowledgement to event p50, ms"
-_COMPARISONS = {
-    _CALLS: (_OLD_CALLS, "at most 1.01 of the baseline"),
-    _FED: (_PLAIN, "at least 0.85 times the rate without"),
-    _EVENTS: (_FED, "at least the rate of puts with a feed"),
-    _DELAY.format("kvnode"): (_PUT.format("kvnode"), "at most 5 times the latency of a put"),
-    _DELAY.format("etcd"): (_PUT.format("etcd"), ""),
-    _IDLE: ("", "under 5"),
+_DIVISORS = {
+    _CALLS: _OLD_CALLS,
+    _FED: _PLAIN,
+    _EVENTS: _FED,
+    **{_DELAY.format(store): _PUT.format(store) for store in SYSTEMS},
 }
-"""For some figures, the figure to divide by, and the target."""
+"""For some figures, the figure to divide by."""
 
 
 def measure(
@@ -94,14 +92,14 @@ def measure(
 
 
 def rows(samples: Mapping[str, Sequence[float]]) -> list[dict[str, str]]:
-    """Return each figure's median, the median of its ratios within each round, and its target."""
+    """Return each figure's median, and the median of its ratios within each round."""
     found = []
     for name, values in samples.items():
-        other, target = _COMPARISONS.get(name, ("", ""))
+        other = _DIVISORS.get(name)
         ratios = [a / b for a, b in zip(values, samples[other], strict=True)] if other else []
         ratio = f"{median(ratios):.3f}" if ratios else ""
         value = f"{median(values):,.{0 if '/s' in name else 2}f}"
-        found.append({"figure": name, "median": value, "ratio": ratio, "target": target})
+        found.append({"figure": name, "median": value, "ratio": ratio})
     return found
 
 

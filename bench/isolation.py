@@ -1,7 +1,7 @@
 """Measures what isolation costs Redis commands, with 50 connections of redis-benchmark.
 
-Three clusters take turns in every round: a baseline, which can be another installation, and this
-checkout with and without `isolate_commands`.
+Every round measures this checkout with and without `isolate_commands`, and optionally another
+installation as a baseline.
 """
 
 from __future__ import annotations
@@ -68,19 +68,20 @@ def _rate(address: str, command: str, operations: int) -> float:
 def measure(
     baseline: str | None, *, seconds: float, rounds: int, parent: Path | None
 ) -> dict[str, Any]:
-    """Return the baseline's version, and for each command each side's rate in every round.
+    """Return the baseline's version or None, and for each command each side's rate in every round.
 
     Raises:
         BenchError: A program is missing or did not start, or a command failed.
     """
     rows = []
-    version = " ".join(output([baseline or _OWN, "--version"], _TIMEOUT_S).split()[:2])
+    version = baseline and " ".join(output([baseline, "--version"], _TIMEOUT_S).split()[:2])
     with ExitStack() as stack:
         sides = {
-            "baseline": stack.enter_context(_cluster(baseline or _OWN, parent)),
             "isolated": stack.enter_context(_cluster(_OWN, parent)),
             "not isolated": stack.enter_context(_cluster(_OWN, parent, isolates=False)),
         }
+        if baseline:
+            sides["baseline"] = stack.enter_context(_cluster(baseline, parent))
         for command in COMMANDS:
             # The tool needs a count, so each run is sized by the rate of the side's previous run.
             rates = {
@@ -104,11 +105,18 @@ def document(
 
 def table(kept: Mapping[str, Any]) -> list[list[str]]:
     """Return the table for a result document, starting with its header row."""
-    sides = ("isolated", "not isolated")
-    lines = [["command", f"{kept['baseline']} ops/s", *sides]]
+    others = {"not isolated": "not isolated"}
+    if kept["baseline"]:
+        others["baseline"] = kept["baseline"]
+    lines = [["command", "isolated ops/s"]]
+    for title in others.values():
+        lines[0] += [f"{title} ops/s", "ratio"]
     for row in kept["rows"]:
-        lines.append([row["command"], f"{statistics.median(row['baseline']):,.0f}"])
-        for side in sides:
-            ratios = [own / base for own, base in zip(row[side], row["baseline"], strict=True)]
-            lines[-1].append(f"{statistics.median(ratios):.2f}x")
+        lines.append([row["command"], f"{statistics.median(row['isolated']):,.0f}"])
+        for side in others:
+            ratios = [own / other for own, other in zip(row["isolated"], row[side], strict=True)]
+            lines[-1] += [
+                f"{statistics.median(row[side]):,.0f}",
+                f"{statistics.median(ratios):.2f}x",
+            ]
     return lines

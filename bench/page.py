@@ -1,6 +1,6 @@
 """Generates the results page, in Markdown with plots, from saved result files.
 
-The page begins with the machine and the targets. Each file then becomes one section.
+The page begins with the machine. Each file then becomes one section.
 
 Invariants:
 - A ratio is the median of the per-round ratios, never a ratio of medians.
@@ -20,7 +20,6 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from bench import (
     cas,
     data_types,
-    headlines,
     idle,
     isolation,
     regions,
@@ -50,12 +49,6 @@ three nodes, and syncs writes to disk before it acknowledges them. Figures are m
 alternating rounds. A ratio is the median of the rounds' ratios, so it can differ from the ratio of
 the medians beside it. Sections differ in their keys and load generators, and a virtual machine's
 speed drifts, so compare figures only within a section.
-"""
-_TARGETS = """## Targets
-
-These are the project's goals for speed. The sections on regions and the change feed have their own.
-The ratio divides kvnode's figure by the other's in the same round, and the range covers all rounds.
-Latencies were measured through each store's Python client.
 """
 
 
@@ -110,8 +103,6 @@ def render(
             raise BenchError(f"{name}: not a result file of `python -m bench` in format {FORMAT}")
     first = documents[0][1]["machine"]
     parts = [_HEAD, _origin(first)]
-    if len(targets := headlines.targets([document for _, document in documents])) > 1:
-        parts += [_TARGETS, "\n".join(_markdown_tables([targets]))]
     plots: list[Plot] = []
     for name, document in documents:
         lines, drawn = _SECTIONS[document["kind"]](name, document)
@@ -268,12 +259,12 @@ def _redis_protocol(name: str, document: Document) -> tuple[list[str], list[Plot
 
 def _isolation(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     about = (
-        "`redis-benchmark` has 50 connections to one node. The ratios divide this commit's rate,\n"
-        "with `isolate_commands` (the default) and without, by the rate in the second column.\n"
+        "`redis-benchmark` has 50 connections to one node. The ratio divides the rate with\n"
+        "`isolate_commands`, which is the default, by the rate without it.\n"
         "In `LPUSH with BRPOP`, half of the connections push and half pop, and items are counted.\n"
     )
     lines = [_heading("Redis commands and their isolation"), about]
-    return [*lines, *_markdown_tables([isolation.table(document)])], []
+    return [*lines, *_markdown_tables([isolation.table({**document, "baseline": None})])], []
 
 
 def _feed(name: str, document: Document) -> tuple[list[str], list[Plot]]:
@@ -281,8 +272,37 @@ def _feed(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         f"Throughput is measured with {document['settings']['in_flight']:,} puts in flight, and "
         "latency with one put after a pause.\n"
         "A delay is negative if the event arrives before the put's acknowledgement.\n"
+        "The ratios divide the puts with a feed by those without, the events by the puts with a\n"
+        "feed, and a delay by the latency of the same store's put.\n"
     )
+    rows = [{each: row[each] for each in ("figure", "median", "ratio")} for row in document["rows"]]
     lines = [_heading("The change feed"), about]
+    return [*lines, *_markdown_tables([report.tabulated(rows)])], []
+
+
+def _hit_rates(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    settings = document["settings"]
+    about = (
+        f"An evicting keyspace and one redis-server each serve the same {settings['requests']:,} "
+        f"requests for {settings['keys']:,} keys,\n"
+        "as a look-aside cache. The trace is Zipfian, and has tiny values, large values, hashes\n"
+        "and lists, with refreshes, deletes and TTLs. Its first third is not counted. kvnode uses\n"
+        "periodic durability. Redis gets the memory for as many keys as kvnode held on average,\n"
+        "and the requests at kvnode's pace, so both runs last longer if kvnode falls behind.\n"
+    )
+    lines = [_heading("Hit rate of a cache"), about]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
+def _redis_clients(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "Each library has {callers} callers, which write a key, read it and pause for {pause_ms} "
+        "ms. A node fails\n{failures} times (`--fault {fault}`), and redis-py's timeout is "
+        "{timeout_s:g} s. Sentinel's `down-after-milliseconds` is {down_after_ms:,}.\n"
+        "The [guide](../README.md#comparing-redis-libraries-with-sentinel) explains the method and "
+        "the columns.\n"
+    ).format_map(document["settings"])
+    lines = [_heading("Redis libraries while nodes fail"), about]
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
@@ -293,7 +313,8 @@ def _sick_node(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "start of the\nsickness, and latencies from two seconds later. The ratios divide by the "
         "p99 of the same cluster with\nthat node killed, just before. A wiped or joining node "
         f"catches up with {settings['keys']:,} keys, and an absent\none with a quarter as many. "
-        "etcd's sick member is its leader.\n"
+        "etcd's sick member is its leader. A dash means that no operation succeeded in one of the "
+        "runs.\n"
     )
     lines = [_heading("One sick node"), about]
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
@@ -305,8 +326,7 @@ def _regions(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "client has one request in flight, and values have 100 bytes. Catching up lasts from the\n"
         "end of a cut until every node has every key, and is measured once for each delay. It\n"
         "includes fixed pauses, which the last row subtracts, and `remote_exchange_keys_per_s`\n"
-        "limits its rate with either delay. The targets are at most 1.2 times for local requests,\n"
-        "1.3 round trips for a global put, and 2 times for catching up.\n"
+        "limits its rate with either delay.\n"
     )
     lines = [_heading("Regions"), about]
     return [*lines, *_markdown_tables([regions.table(document)])], []
@@ -343,6 +363,8 @@ _SECTIONS = {
     "resp": _redis_protocol,
     "isolation": _isolation,
     "feed": _feed,
+    "cache": _hit_rates,
+    "redis-clients": _redis_clients,
     "regions": _regions,
     "types": _data_types,
 }

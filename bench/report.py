@@ -97,7 +97,8 @@ def table(rows: Sequence[dict[str, Any]], *, cpu: bool) -> str:
 
 def tabulated(rows: Sequence[Mapping[str, object]]) -> list[list[str]]:
     """Return rows with the same keys as a table, whose header row has the keys."""
-    return [[*rows[0]], *([*map(str, row.values())] for row in rows)]
+    cells = (["-" if each is None else str(each) for each in row.values()] for row in rows)
+    return [[*rows[0]], *cells]
 
 
 def aligned(lines: Sequence[Sequence[str]]) -> str:

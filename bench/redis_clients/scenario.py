@@ -29,12 +29,15 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Protocol
 
 from bench.peers.processes import program
-from bench.redis_clients.stores import HOST, Store
 from bench.target import BenchError
 
 HERE = Path(__file__).resolve().parent
+HOST = "127.0.0.1"
+STORES = ("kvnode", "sentinel")
+FAULTS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM, "freeze": signal.SIGSTOP}
 PYTHON_CLIENTS = ("django", "flask-session", "redis-py", "redis-py-cluster")
 CLIENTS = (*PYTHON_CLIENTS, "node-redis", "node-redis-cluster", "go-redis", "go-redis-cluster")
 """The clients. Those without the suffix `-cluster` use Sentinel."""
@@ -42,6 +45,24 @@ Span = tuple[int, int]
 """A beginning and an end, in milliseconds since 1970."""
 _TIMEOUT_S = 120.0
 _POLL_S = 0.05
+
+
+class Store(Protocol):
+    """A running store."""
+
+    ports: list[int]
+    """The ports that clients are configured with."""
+    login: dict[str, str] | None
+    """The `username`, the `password` and the path of the `ca` certificate, if TLS is on."""
+
+    def choose_victim(self, turn: int) -> int:
+        """Return the machine that fails in this turn, counted from 0."""
+
+    def send(self, machine: int, number: signal.Signals) -> None:
+        """Signal a machine's processes, and wait for them to exit unless the signal is SIGSTOP."""
+
+    def restart(self, machine: int) -> None:
+        """Start a machine's processes, and wait until the store can tolerate another failure."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,39 +7,21 @@ import secrets
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Any
 
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from bench.peers.processes import Processes, processes, program
+from bench.redis_clients.scenario import HOST
 from kvclient import Right
 from kvclient.testing import Cluster
 from kvclient.testing.files import CERTS
 from kvclient.testing.ports import Ports
 
 MACHINES = 3
-HOST = "127.0.0.1"
 SERVICE = "mymaster"
-
-
-class Store(Protocol):
-    """A running store."""
-
-    ports: list[int]
-    """The ports that clients are configured with."""
-    login: dict[str, str] | None
-    """The `username`, the `password` and the path of the `ca` certificate, if TLS is on."""
-
-    def choose_victim(self, turn: int) -> int:
-        """Return the machine that fails in this turn, counted from 0."""
-
-    def send(self, machine: int, number: signal.Signals) -> None:
-        """Signal a machine's processes, and wait for them to exit unless the signal is SIGSTOP."""
-
-    def restart(self, machine: int) -> None:
-        """Start a machine's processes, and wait until the store can tolerate another failure."""
 
 
 class Kvnode:

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Repeats every measurement, and replaces the page, data and plots in this directory, and the table in
-# the project's README. It takes about 40 minutes, and needs an otherwise idle machine.
+# the project's README. It takes about 50 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
 #     make.sh --smoke    try the steps briefly, and write the page to a temporary directory
 #
-# It needs root, etcd, Redis, Go, strace, a C compiler, the repository's history, and
-# `pip install -e '.[peers,page]' hatchling`.
+# It needs root, etcd, Redis, Go, Node.js with npm, strace, a C compiler, the development environment,
+# and `pip install -e '.[peers,page]' hatchling`.
 # Failed operations are reported on the page. If a step produces no result, nothing is replaced, and
 # the next run on the same commit repeats only the missing steps.
 set -u
@@ -16,7 +16,6 @@ cd "$(dirname "$0")/../.." || exit
 unset PYTHONDONTWRITEBYTECODE
 python=python
 [[ -x .venv/bin/python ]] && python=$PWD/.venv/bin/python
-release=614f81c6 # 0.3.0, the baseline of the Redis commands
 
 is_smoke=
 [[ ${1-} == --smoke ]] && is_smoke=1 && shift
@@ -46,25 +45,14 @@ fi
 mkdir -p "$new" || exit
 
 # Check for missing tools, and build etcd's benchmark, before any time is spent on measuring.
-type -P etcd redis-server redis-cli redis-benchmark >/dev/null || {
-    echo "install etcd-server, redis-server and redis-tools first" >&2
-    exit 1
-}
-"$python" -c 'import aetcd, matplotlib, redis, bench.peers.own_etcd as tool; tool.built()' || exit
-
-# Both versions run with a C extension that is built from their own source.
-old=$(mktemp -d) || exit
-trap 'rm -rf "$old"' EXIT
-git archive "$release" kvnode client proto | tar -x -C "$old" || exit
-for tree in . "$old"; do
-    KVNODE_REQUIRE_EXTENSION=1 "$python" -c \
-        'import hatch_build, pathlib, sys; hatch_build.compiled(pathlib.Path(sys.argv[1]))' "$tree" || exit
+for tool in etcd redis-server redis-cli redis-benchmark go node npm strace; do
+    type -P "$tool" >/dev/null || { echo "install $tool first" >&2 && exit 1; }
 done
-cat >"$old/run" <<END
-#!/bin/sh
-cd "$old" && PYTHONPATH="$old:$old/client:$old/proto" exec "$python" -m kvnode.cli.main "\$@"
-END
-chmod +x "$old/run"
+"$python" -c 'import aetcd, django, flask_session, matplotlib, redis, bench.peers.own_etcd as tool; tool.built()' || exit
+
+# The C extension must be built from the source that is measured.
+KVNODE_REQUIRE_EXTENSION=1 "$python" -c \
+    'import hatch_build, pathlib; hatch_build.compiled(pathlib.Path("."))' || exit
 
 files=() missing=()
 # step NAME ARGUMENT... -- ARGUMENT...: only --smoke uses the arguments after "--".
@@ -75,7 +63,7 @@ step() {
         return
     fi
     shift
-    for word in "$@" --rounds 1; do
+    for word in "$@"; do
         [[ $word == -- && ! $is_smoke ]] && break
         [[ $word == -- ]] || words+=("$word")
     done
@@ -85,22 +73,24 @@ step() {
     echo "== $name took $((SECONDS - began)) s" >&2
 }
 load=(--workload put,get --value-bytes 100 --seconds 0.8 --warm 0.2)
-short=(--seconds 0.1 --warm 0.05 --keys 1000)
+short=(--seconds 0.1 --warm 0.05 --keys 1000 --rounds 1)
 
 step synced run "${load[@]}" --systems kvnode,etcd,redis,chain --in-flight 1,128 --rounds 7 -- "${short[@]}"
 step own run "${load[@]}" --generator own --systems kvnode,etcd --workload put --in-flight 1,16,1024 --seconds 2 --rounds 7 -- "${short[@]}"
-step cas cas --systems kvnode,etcd --seconds 0.8 --rounds 7 -- --seconds 0.1 --warm 0
-step isolation isolation --baseline "$old/run" --seconds 1 --rounds 7 -- --seconds 0.1
-step resp resp --seconds 0.6 -- --seconds 0.05
-step single single --rounds 3 -- --keys 20
+step cas cas --systems kvnode,etcd --seconds 0.8 --rounds 7 -- --seconds 0.1 --warm 0 --rounds 1
+step isolation isolation --seconds 1 --rounds 7 -- --seconds 0.1 --rounds 1
+step resp resp --seconds 0.6 -- --seconds 0.05 --rounds 1
+step redis-clients redis-clients --pause-ms 400 --timeout-s 10 -- --clients redis-py --failures 1 --down-s 0 --pause-ms 10
+step single single --rounds 3 -- --keys 20 --rounds 1
 step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${short[@]}"
-step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1
+step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1 --rounds 1
 step sick sick --systems kvnode,etcd -- --only frozen --seconds 0.5
-step scale-out scale-out --seconds 2.5 -- --sizes 6 --seconds 0.3
-step scale scale --starts 0 --seconds 1 --rounds 3 -- --keys 1000,50000 --seconds 0.1
-step regions regions --seconds 3 --rounds 7 -- --keys 100 --seconds 0.1
-step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1
-step start start --rounds 3 --
+step scale-out scale-out --seconds 2.5 -- --sizes 6 --seconds 0.3 --rounds 1
+step scale scale --starts 0 --seconds 1 --rounds 3 -- --keys 1000,50000 --seconds 0.1 --rounds 1
+step regions regions --seconds 3 --rounds 7 -- --keys 100 --seconds 0.1 --rounds 1
+step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1 --rounds 1
+step cache cache --keys 6000 --resident 300 --requests 6000 -- --keys 600 --requests 600 --seconds 1
+step start start --rounds 3 -- --rounds 1
 step idle idle --idle 15 -- --sizes 3 --idle 0.1 --losses 1
 
 if ((${#missing[@]})); then

@@ -1,6 +1,6 @@
 """Unmodified Redis client libraries move to another node when theirs dies or is cut off.
 
-`python -m bench.redis_clients` runs the longer scenario, with node-redis and go-redis too.
+`python -m bench redis-clients` runs the longer scenario, with node-redis and go-redis too.
 """
 
 from __future__ import annotations

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
+from collections import Counter
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from bench import __main__ as command
-from bench import failover, headlines, isolation, page, regions, report, single
+from bench import cache, failover, headlines, isolation, page, regions, report, single
 from bench.__main__ import main
+from bench.arguments import parser
+from bench.redis_clients import scenario, stores
 from tests.tooling.bench.results import MACHINE, a_loss
 from tests.unit.bench.builders import a_job, a_result
 
@@ -110,14 +115,69 @@ def test_only_a_section_from_another_commit_names_its_own() -> None:
     assert named == ["c0ffee", "a.json", "b.json", "decade", "c.json"]
 
 
-def test_a_target_is_judged_by_the_median_of_the_per_round_ratios() -> None:
-    rates = {"baseline": [10, 20, 40], "isolated": [20, 80, 80]}
-    measured = {"baseline": "old", "rows": [{"command": one, **rates} for one in ("ZADD", "RPOP")]}
+def test_isolation_is_compared_with_no_isolation_in_the_same_round() -> None:
+    rates = {"not isolated": [10, 20, 40], "isolated": [20, 80, 80], "baseline": [5, 5, 5]}
+    measured = {"baseline": "old", "rows": [{"command": "ZADD", **rates}]}
     document = isolation.document(machine=MACHINE, settings={}, measured=measured)
-    assert [row[2:] for row in headlines.targets([document])[1:]] == [
-        ["80", "20", "2.00x", "2.00 to 4.00", "at least 1.5", "yes"],
-        ["80", "20", "2.00x", "2.00 to 4.00", "at least 3", "**no**"],
+    assert "| ZADD | 80 | 20 | 2.00x |\n" in page.render([("isolation.json", document)])[0]
+    assert isolation.table(document)[1] == ["ZADD", "80", "20", "2.00x", "5", "16.00x"]
+
+
+def test_readme_compares_sick_nodes_only_in_the_sicknesses_that_both_stores_had() -> None:
+    columns = ("store", "sickness", "failed", "get p99 ms", "put p99 ms")
+    rows = [
+        ("kvnode", "frozen", 0, 3.0, 12.0),
+        ("etcd", "frozen", 1_500, 2.0, None),
+        ("kvnode", "lossy_links", 2, 300.0, 40.0),
     ]
+    document = {"kind": "sick", "rows": [dict(zip(columns, row, strict=True)) for row in rows]}
+    table = headlines.updated_readme(headlines._README_HEAD, [document])
+    assert [line.strip(" |").split(" | ")[1:] for line in table.splitlines()[2:]] == [
+        ["0", "1,500"],
+        ["12 ms", "all failed"],
+        ["2 and 300 ms", "not measured"],
+    ]
+
+
+def page_of(words: list[str], folder: Path, status: int = 0) -> str:
+    """Run a benchmark command, and return the page for its result file."""
+    kept = folder / "result.json"
+    assert main([*words, "--json", str(kept)]) == status
+    return page.render([(kept.name, command._read(kept))])[0]
+
+
+def test_hit_rates_become_a_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    outcomes = iter([cache.Outcome(61.0, 300, 1.0), cache.Outcome(62.5, 298, 1.0)])
+    monkeypatch.setattr(cache, "replay", lambda *_: next(outcomes))
+    for name in ("program", "_kvnode", "redis_store"):
+        monkeypatch.setattr(cache, name, lambda *_: nullcontext())
+    text = page_of(["cache", "--keys", "10", "--requests", "10"], tmp_path)
+    assert "| kvnode | 300 | 61.0 | -1.5 |" in text
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_redis_libraries_become_a_section_and_a_lost_write_fails_the_command(
+    lost: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts = scenario.Counts(Counter(acknowledged=9, failed=2, lost=lost), slowest_ms=1_500)
+    monkeypatch.setattr(scenario, "run", lambda _, clients, *__: dict.fromkeys(clients, counts))
+    for name in ("kvnode", "redis_sentinel"):
+        monkeypatch.setattr(stores, name, lambda *_, **__: nullcontext())
+    text = page_of(["redis-clients", "--clients", "redis-py-cluster", "django"], tmp_path, lost)
+    assert f"| sentinel | django | 9 | 2 | 0 | 0 | {lost} | 1.5 |" in text
+    assert "| kvnode | redis-py-cluster |" in text
+    assert "| sentinel | redis-py-cluster |" not in text
+
+
+def test_every_step_of_the_script_has_valid_arguments_and_a_section() -> None:
+    script = (Path(page.__file__).parent / "results/make.sh").read_text()
+    for name, words in re.findall(r"^(load|short)=\((.*)\)$", script, re.MULTILINE):
+        script = script.replace(f'"${{{name}[@]}}"', words)
+    steps = [shlex.split(line) for line in re.findall(r"^step \S+ (.*)", script, re.MULTILINE)]
+    assert steps
+    for words in steps:
+        parser(command._DOES).parse_args([word for word in words if word != "--"])
+        assert words[0] in page._SECTIONS
 
 
 def test_page_reports_failed_operations() -> None:
