@@ -132,9 +132,7 @@ class NodeClock:
     `save` adds the accumulated changes to a write batch.
     """
 
-    __slots__ = (
-        "_above", "_actors", "_changed", "_drops", "_floor", "_reports", "_terms", "drops",
-    )  # fmt: skip
+    __slots__ = ("_above", "_actors", "_changed", "_drops", "_floor", "_reports", "_terms")
 
     def __init__(self) -> None:
         self._actors: dict[Partition, dict[int, None]] = {}
@@ -143,8 +141,6 @@ class NodeClock:
         self._changed: dict[Place, None] = {}
         self._reports: dict[Partition, bytes] = {}
         """The cached encoded clocks of partitions that have not changed."""
-        self.drops = 0
-        """How often any partition's clock has been discarded since the process started."""
         self._drops: dict[Partition, int] = {}
         self._terms: dict[Partition, int] = {}
 
@@ -309,7 +305,6 @@ class NodeClock:
 
     def drop(self, partition: Partition) -> None:
         """Discard the clock of a partition whose records were lost or removed."""
-        self.drops += 1
         self._drops[partition] = self.drops_of(partition) + 1
         self._reports.pop(partition, None)
         # Store again the epoch in which this node became a replica, in case the data loss has

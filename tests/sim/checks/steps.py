@@ -290,7 +290,7 @@ class Steps:
         if is_any_lower:
             self._note_unknown(node)
         if (incarnation := self._cluster.hosts[node].incarnation) is not None:
-            self._drops[incarnation.replica.actor] = incarnation.replica.node_clock.drops
+            self._drops[incarnation.replica.actor] = _clock_resets(incarnation.replica)
 
     def _on_lowered(self, node: NodeNumber, name: bytes, old: bytes) -> None:
         partition, actor = int.from_bytes(name[:4], "big"), int.from_bytes(name[4:], "big")
@@ -298,7 +298,7 @@ class Steps:
         incarnation = self._cluster.hosts[node].incarnation
         if actor not in dropped and incarnation is not None:
             replica = incarnation.replica
-            if replica.node_clock.drops == self._drops.get(replica.actor, 0):
+            if _clock_resets(replica) == self._drops.get(replica.actor, 0):
                 message = f"node {node} lowers a floor of partition {partition}, and dropped none"
                 self._judge.fail("4-seen-never-shrinks", None, message)
         dropped[actor] = max(_highest_of(old), dropped.get(actor, 0))
@@ -636,6 +636,11 @@ class Steps:
 
     def _fail(self, name: str, key: StorageKey, message: str) -> None:
         self._judge.fail(name, key, message)
+
+
+def _clock_resets(replica: Replica) -> int:
+    """Return how often an incarnation has discarded the node clock of any partition."""
+    return sum(map(replica.node_clock.drops_of, range(replica.topology.partitions)))
 
 
 def _floor_of(entry: bytes) -> int:

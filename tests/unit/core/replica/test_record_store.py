@@ -281,7 +281,7 @@ def test_replica_in_a_new_term_is_unproven_but_keeps_its_records() -> None:
 
     again = reopened(engine, moved(7))
     assert again.proofs.unproven == (partition,)
-    assert again.node_clock.drops == 0, "it is of this term already"
+    assert again.node_clock.drops_of(partition) == 0, "it is of this term already"
 
 
 def test_new_term_is_detected_after_a_crash_before_it_was_stored() -> None:
@@ -370,7 +370,8 @@ def test_gaining_a_keyspace_resets_the_node_clock_but_keeps_the_partition_proven
     each.begin({}, frozenset(), WALL_MS)
     engine.write(each.end())
     again = reopened(engine, filling)
-    assert (again.node_clock.drops, again.proofs.is_whole) == (0, True)
+    assert not any(map(again.node_clock.drops_of, range(filling.partitions)))
+    assert again.proofs.is_whole
     again.follow(replace(filling, keyspaces=before.keyspaces, epoch=8))
     assert again.proofs.is_whole
 
