@@ -108,6 +108,6 @@ def lower_limit(cluster, max_bytes=1, *numbers):
     cluster.advance(0.1)
 
 
-def increment(cluster, name):
+def increment(cluster, name, to=None):
     write_id = first_writer_id(cluster.wall_ms + 60_000).to_bytes(8) + (1).to_bytes(8)
-    cluster.run(cluster.write_request(Increment(b"5"), name, write_id=write_id))
+    cluster.run(cluster.write_request(Increment(b"5"), name, write_id=write_id), to=to)
