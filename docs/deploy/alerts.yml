@@ -8,8 +8,17 @@ groups:
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} is down; the other replicas serve its keys"
-          action: Restart the node. If its disk or machine is permanently lost, run `kvnode replace ID NEW HOST:PORT --lost`.
+          summary: "{{ $labels.instance }} is down"
+          action: Restart the node. If its disk is lost, start it with an empty data directory (docs/operate/disk-failures.md).
+
+      # Nodes that are down report no failed requests, so KvnodeFails cannot notice a dead cluster.
+      - alert: KvnodeNoMajority
+        expr: (sum(kvnode_up{job="kvnode"}) or vector(0)) <= count(up{job="kvnode"}) / 2
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "At least half of the nodes are down or reject requests, and {{ $value }} are serving"
+          action: Start the nodes that are down. `kvnode status` says why a running node rejects requests.
 
       - alert: KvnodeRefuses
         expr: kvnode_up == 0

@@ -66,6 +66,16 @@ def busy(share: float) -> list[dict[str, str]]:
     ]
 
 
+def cluster(*states: str) -> list[dict[str, str]]:
+    """Return the series of nodes that are each "up", "refusing" or "down"."""
+    found = []
+    for number, state in enumerate(states, 1):
+        found.append(series("up", f"{state != 'down':d}+0x60", instance=f"n{number}"))
+        if state != "down":
+            found.append(series("kvnode_up", f"{state == 'up':d}+0x60", instance=f"n{number}"))
+    return found
+
+
 def stored(used: str, free: str, reserve: int) -> list[dict[str, str]]:
     return [
         series("kvnode_store_bytes", used, instance="n1"),
@@ -85,8 +95,12 @@ def limited(used: int, *, evicts: bool) -> list[dict[str, str]]:
 
 FIRING = "ALERTS{alertstate='firing'"
 PLAYS = {
-    "a node is gone": ([series("up", "0+0x60", instance="n1")], {"KvnodeDown"}),
-    "it refuses": ([series("kvnode_up", "0+0x60", instance="n1")], {"KvnodeRefuses"}),
+    "all nodes are up": (cluster("up", "up", "up"), set()),
+    "a node is gone": (cluster("down", "up", "up"), {"KvnodeDown"}),
+    "it refuses": (cluster("refusing", "up", "up"), {"KvnodeRefuses"}),
+    "half are gone": (cluster("down", "down", "up", "up"), {"KvnodeDown", "KvnodeNoMajority"}),
+    "all are gone": (cluster("down", "down", "down"), {"KvnodeDown", "KvnodeNoMajority"}),
+    "all refuse": (cluster(*["refusing"] * 3), {"KvnodeRefuses", "KvnodeNoMajority"}),
     "its disk keeps stalling": (
         [series("kvnode_ailment", " ".join("110" * 20), instance="n1", kind="stalling_disk")],
         {"KvnodeSick"},
@@ -167,7 +181,7 @@ def test_each_scenario_fires_exactly_its_expected_alerts(tmp_path):
             "input_series": given,
             "promql_expr_test": [
                 {
-                    "expr": f"count({FIRING}, alertname='{name}'}}) or vector(0)",
+                    "expr": f"group({FIRING}, alertname='{name}'}}) or vector(0)",
                     "eval_time": "59m",
                     "exp_samples": [{"labels": "{}", "value": int(name in raised)}],
                 }
