@@ -44,6 +44,7 @@ from kvnode.redis.execution.refusals import REFUSED
 from kvnode.redis.execution.table import Command, all_commands
 from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, TYPED_KEY_BYTES_MAX
 from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX
+from kvnode.runtime.clients.feeds import WAIT_MS_MAX
 from kvnode.runtime.settings import keys, toml
 from kvproto.parts import PART_BYTES
 
@@ -438,14 +439,14 @@ def errors_page() -> Blocks:
         "The table shows the usual `outcome` and `retry_safe` of each class. An individual error "
         "can differ, so read these attributes from the exception that you catch."
     )
+    varying = {
+        kvclient.PartialFailure: ("depends on the failed keys",) * 2,
+        kvclient.Uncertain: ("`uncertain`", "[depends on the call](#uncertain)"),
+    }
     rows = [
         (
             link(cls.__name__),
-            *(
-                ("depends on the failed keys",) * 2
-                if cls is kvclient.PartialFailure
-                else (f"`{cls.default_outcome}`", f"`{cls.default_retry_safe}`")
-            ),
+            *varying.get(cls, (f"`{cls.default_outcome}`", f"`{cls.default_retry_safe}`")),
         )
         for cls in errors
     ]
@@ -626,23 +627,38 @@ def configuration_page() -> Blocks:
         yield f"## `{heading}`"
         yield table(("setting", "default", "allowed values", "meaning"), map(setting_row, settings))
     yield "A node refuses to start unless its limits satisfy these rules:"
-    yield "\n".join(
+    rules = [
         f"- `{rule.larger}` is at least {rule.times} times `{rule.smaller}`; {rule.otherwise}."
         for rule in keys.RATIOS
+    ]
+    rules.append(
+        f"- `value_bytes` is at most {amount(constants.RECORD_BYTES_MAX, 'bytes')} / (n + 1) for "
+        "every keyspace's n; otherwise a record could not hold every retry of a put."
     )
+    yield "\n".join(rules)
 
 
 def limits_page() -> Blocks:
     """List the limits that an application or an operator can run into."""
     yield "# Limits"
     yield "## Data and cluster limits"
-    yield "The [configuration reference](configuration.md) lists the limits that you can adjust."
+    yield (
+        "The [configuration reference](configuration.md) lists the limits that you can adjust. "
+        "A put refuses a value above `value_bytes`. To store a larger file, put it into a "
+        "directory and run `kvnode load DIR`, which splits it into parts. `get` and `get_pieces` "
+        "read such a [large value](../use/client.md#large-values) under the file's name."
+    )
+    record = amount(constants.RECORD_BYTES_MAX, "bytes")
     (value,) = (each for each in dataclasses.fields(Limits) if each.name == "value_bytes")
     limits = (
         ("Key size; in a collection, its name plus the key", constants.KEY_BYTES_MAX, "bytes"),
         ("Value size in one request, by default (`value_bytes`)", value.default, "bytes"),
-        ("Highest allowed `value_bytes`", value.metadata["high"], "bytes"),
-        ("Size of the parts into which kvclient splits a larger value", PART_BYTES, "bytes"),
+        (
+            f"Highest `value_bytes` if n is 3; in general, {record} / (n + 1)",
+            constants.RECORD_BYTES_MAX // (3 + 1),
+            "bytes",
+        ),
+        ("One part of a large value, from `kvnode load` or a Redis `SET`", PART_BYTES, "bytes"),
         ("Siblings of one key", constants.SIBLINGS_MAX, ""),
         ("Total size of all siblings of one key", constants.RECORD_BYTES_MAX, "bytes"),
         ("Writers that one counter tracks at a time", constants.COUNTER_WRITERS_MAX, ""),
@@ -657,6 +673,7 @@ def limits_page() -> Blocks:
         ("Default TTL of a keyspace", keys.TTL_S_MAX, "seconds"),
         ("Deadline of a request on a node", constants.CLIENT_TIMEOUT_MS_MAX, "ms"),
         ("Timeout of a call in kvclient", bounds.TIMEOUT_S, "seconds"),
+        ("Wait of one call to the change feed", WAIT_MS_MAX // 1000, "seconds"),
         ("Keys in one page of a scan", constants.PAGE_KEYS, ""),
         ("Keyspace name", constants.KEYSPACE_NAME_BYTES_MAX, "bytes"),
         ("Keyspaces in a cluster", constants.KEYSPACES_MAX, ""),
@@ -668,8 +685,11 @@ def limits_page() -> Blocks:
     )
     yield table(("subject", "limit"), [(what, amount(most, unit)) for what, most, unit in limits])
     yield "## Client settings"
-    yield "To change these, pass `bounds=kvclient.Bounds(…)` when you create a client."
-    yield from docstring_blocks(without_attributes(kvclient.Bounds))
+    yield (
+        "To change these, pass `bounds=kvclient.Bounds(…)` when you create a client. They are "
+        "unrelated to the settings of the same names in cluster.toml, such as `failover_ms` and "
+        "`silence_ms`."
+    )
     rows = [
         (
             f"`{name}`",

@@ -103,7 +103,10 @@ MAY_HAVE_APPLIED = "the write may have been applied: "
 class Uncertain(KVError):
     """A write was not acknowledged in time. It may have been applied, or may be applied later.
 
-    After a conditional write, `resolve` finds out which.
+    You can repeat a put, a delete, a `touch` and `next_number`, which then skips a number. Do not
+    repeat `incr`, `decr`, or a push, pop or increment of a typed key, which could apply twice.
+    Repeat an `update` only if its change is harmless when made twice. After `put_if`, `delete_if`
+    or `claim`, call `resolve` instead, which finds out what happened.
 
     Attributes:
         entry: The entry that an uncertain `claim` may have removed. None after other calls.

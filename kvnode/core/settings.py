@@ -36,8 +36,8 @@ class Limits:
         unit="bytes",
         low=1,
         high=16 << 20,
-        doc="Maximum size of a value. With a higher limit, a single operation can occupy "
-        "memory and connections for longer.",
+        doc="Maximum size of a value, which the replication factor limits further. With a higher "
+        "limit, a single operation can occupy memory and connections for longer.",
     )
     timeout_ms: int = _limit(
         5_000,

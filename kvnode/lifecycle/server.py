@@ -566,7 +566,7 @@ class Server:
         yield (
             "counter",
             "leftovers_removed",
-            ("Chunks of large values that were removed because no value refers to them."),
+            ("Parts of large values that were removed because no value refers to them."),
             self._orphans.removed,
         )
         yield (

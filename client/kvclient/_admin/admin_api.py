@@ -65,15 +65,13 @@ class AdminApi:
             durability: "fsync" (the default) syncs a write to disk before acknowledging it;
                 "periodic" syncs it shortly afterwards.
             isolate_commands: Whether concurrent Redis commands on the same keys are isolated from
-                each other. Defaults to True. False is faster, and raises Unavailable unless every
-                node runs 0.4.0 or later.
+                each other. Defaults to True. False is faster.
             feed: How long the change feed retains changes, in whole seconds or as a timedelta. By
-                default there is no feed. Every node must run 0.4.0 or later.
+                default there is no feed.
             notify_keyspace_events: The flags that select Redis's keyspace notifications, such as
                 "KEA". Flags that include expiries turn the feed on.
             max_bytes: The approximate limit on the live keys and values that each node holds, in
-                bytes or as text such as "5MB". By default there is none. Every node must run 0.4.0
-                or later.
+                bytes or as text such as "5MB". By default there is none.
             evict: What happens at the limit: "none" (the default) refuses writes with StorageFull,
                 and "lru" deletes the least recently used keys.
             consistency: The replicas that a request waits for if there are several regions, which

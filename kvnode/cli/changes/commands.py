@@ -293,8 +293,8 @@ COMMANDS = {
         "changes.members:regroup",
         _change(
             "",
-            "A node then shares partitions with only a few peers. A cluster that 0.5.0 or later\n"
-            "created has groups already. `kvnode plan regroup` shows how much data would move.",
+            "A node then shares partitions with only a few peers. A new cluster has groups\n"
+            "already. `kvnode plan regroup` shows how much data would move.",
         ),
     ),
     "transfers": Command(

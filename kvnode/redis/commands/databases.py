@@ -18,7 +18,7 @@ from kvproto import kv_pb2
 _MODES: Final = ((), (b"SYNC",), (b"ASYNC",))
 _FLUSH_DIFFERENCES: Final = (
     "With users, it needs the admin right. SYNC and ASYNC are the same: the keys are gone at once, "
-    "and their disk space is freed in the background. Every node must run version 0.3.0 or later."
+    "and their disk space is freed in the background."
 )
 
 

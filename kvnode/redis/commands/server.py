@@ -112,7 +112,7 @@ def _require_admin(session: Session, _: list[bytes]) -> None:
     availability=Availability.MEMBERS,
     differences="It sets only `notify-keyspace-events`, on all nodes and permanently. The flags "
     "apply to all numbered databases that the user may administer, or to the selected keyspace "
-    "alone if that has no number. Every node must run version 0.4.0 or later.",
+    "alone if that has no number.",
 )
 def config_set(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Choose which keyspace notifications are published."""

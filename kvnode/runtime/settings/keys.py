@@ -178,15 +178,14 @@ KEYSPACE: Final = (
         kind=toml.TRUE_OR_FALSE,
         default=True,
         doc="Whether concurrent Redis commands on the same keys are isolated from each other. If "
-        "false, they are faster but can interleave, and every node must run 0.4.0 or later.",
+        "false, they are faster but can interleave.",
     ),
     Setting(
         key="feed",
         kind=toml.whole(0, TTL_S_MAX),
         default=0,
         unit="seconds",
-        doc="How long the change feed retains changes. 0 turns the feed off. With a feed, every "
-        "node must run 0.4.0 or later.",
+        doc="How long the change feed retains changes. 0 turns the feed off.",
     ),
     Setting(
         key="notify_keyspace_events",
@@ -196,14 +195,14 @@ KEYSPACE: Final = (
         ),
         default="",
         doc="The flags that select Redis's keyspace notifications. If they include expiries, a "
-        f"`feed` of 0 becomes {EXPIRIES_FEED_S}. With flags, every node must run 0.4.0 or later.",
+        f"`feed` of 0 becomes {EXPIRIES_FEED_S}.",
     ),
     Setting(
         key="max_bytes",
         kind=toml.Kind('a number of bytes, or a size such as "5MB"', is_size),
         default=0,
         doc="The approximate limit on the live keys and values that each node holds. 0 means no "
-        "limit. With a limit, every node must run 0.4.0 or later.",
+        "limit.",
     ),
     Setting(
         key="evict",
