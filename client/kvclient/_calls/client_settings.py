@@ -89,7 +89,7 @@ def parse_seeds(seeds: str | Iterable[str] | None) -> ClusterURL:
         if not isinstance(part, str):
             kind = type(part).__name__
             raise TypeError(f"a seed must be a str of the form host:port, got {kind}")
-    if ",".join(parts).count("://") > 1:
+    if ",".join(parts).lower().count("kvnode://") > 1:
         raise InvalidRequest(f"{source}: name all nodes in one URL: kvnode://host1:7001,host2:7001")
     try:
         return read_url(",".join(parts))

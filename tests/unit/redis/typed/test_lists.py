@@ -604,7 +604,7 @@ def test_a_push_needs_the_write_right_and_a_pop_or_a_move_both_rights():
     async def test(site):
         writer, worker = (site.connect(certificate("user", name)) for name in users)
         assert await writer("RPUSH", "k", "a") == 1
-        for redis, line in ((writer, "LPOP k"), (writer, "LLEN k"), (worker, "RPOPLPUSH k x")):
+        for redis, line in ((writer, "LPOP k"), (writer, "LINDEX k 0"), (worker, "RPOPLPUSH k x")):
             assert (await redis(*line.split())).text.startswith("NOPERM"), line
         assert await worker("RPOPLPUSH", "k", "k2") == b"a"
 
