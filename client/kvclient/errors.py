@@ -153,6 +153,12 @@ class Uncertain(KVError):
         return type(self), self.args, state
 
 
+def unrepeatable(error: Uncertain) -> Uncertain:
+    """Mark and return the error of a call that could take effect twice if it were repeated."""
+    error.retry_safe = False
+    return error
+
+
 class ConditionFailed(KVError):
     """The condition of a `put_if` or `delete_if` did not hold. The write had no effect.
 

@@ -27,7 +27,7 @@ from kvclient._calls.update_loop import (
     updated,
 )
 from kvclient._calls.validation import Items, Key, Value
-from kvclient.errors import MultipleValues
+from kvclient.errors import MultipleValues, Uncertain, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
@@ -339,7 +339,11 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             consistency=consistency,
             collection=self._collection,
         )
-        return await self._connection.finish_steps(steps, timeout, self._session)
+        try:
+            return await self._connection.finish_steps(steps, timeout, self._session)
+        except Uncertain as error:
+            unrepeatable(error)
+            raise
 
     async def put_many(
         self,

@@ -15,7 +15,7 @@ from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.responses import require_answer, value_of
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
-from kvclient.errors import InvalidRequest
+from kvclient.errors import InvalidRequest, Uncertain, unrepeatable
 
 
 class Counters(KeyspaceView[Connection]):
@@ -51,6 +51,8 @@ class Counters(KeyspaceView[Connection]):
         """
         operation = validation.increment(self._name, key, by, ttl=ttl, collection=self._collection)
         self._connection.finish(operation, timeout, self._session)
+        if isinstance(operation.error, Uncertain):
+            unrepeatable(operation.error)
         require_answer(operation)
         return int(operation.shown)
 

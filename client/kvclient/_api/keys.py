@@ -28,7 +28,7 @@ from kvclient._calls.update_loop import (
     updated,
 )
 from kvclient._calls.validation import Items, Key, Value
-from kvclient.errors import MultipleValues
+from kvclient.errors import MultipleValues, Uncertain, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
@@ -340,7 +340,11 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             consistency=consistency,
             collection=self._collection,
         )
-        return self._connection.finish_steps(steps, timeout, self._session)
+        try:
+            return self._connection.finish_steps(steps, timeout, self._session)
+        except Uncertain as error:
+            unrepeatable(error)
+            raise
 
     def put_many(
         self,

@@ -30,6 +30,7 @@ from kvclient.errors import (
     MultipleValues,
     PartialFailure,
     Uncertain,
+    unrepeatable,
 )
 
 T = TypeVar("T")
@@ -123,10 +124,11 @@ class Format(Generic[T]):
         try:
             return self.decode_found(key, stored, None)
         except DecodeError as error:
-            raise Uncertain(
+            text = (
                 "the update was written, but another client then overwrote the key with a value "
                 f"in another format: {error}"
-            ) from error
+            )
+            raise unrepeatable(Uncertain(text)) from error
 
     def decode_item(self, item: tuple[bytes, bytes]) -> tuple[str, T]:
         """Decode a scanned (key, value) pair, or raise DecodeError."""

@@ -17,7 +17,14 @@ from kvclient._calls.commands import Argument, seconds_of_pttl
 from kvclient._calls.conditions import wait_seconds
 from kvclient._calls.members import GROUP_MEMBERS, PAGE_MEMBERS, Codec, K, V
 from kvclient._calls.validation import Key
-from kvclient.errors import InvalidRequest, KVError, PartialFailure, Uncertain, WrongType
+from kvclient.errors import (
+    InvalidRequest,
+    KVError,
+    PartialFailure,
+    Uncertain,
+    WrongType,
+    unrepeatable,
+)
 
 _BLOCK_S = 0.001, 60.0
 """The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
@@ -131,9 +138,8 @@ class Container(Generic[K, V]):
         except PartialFailure as failure:
             place, error = next(iter(failure.errors.items()))
             if place:
-                raise Uncertain(
-                    f"the write succeeded, but not the read after it: {error}"
-                ) from error
+                text = f"the write succeeded, but not the read after it: {error}"
+                raise unrepeatable(Uncertain(text)) from error
             raise error from None
 
     def _pop_member(self, read: str, remove: str, member: bytes, timeout: float | None) -> Any:
@@ -145,7 +151,7 @@ class Container(Generic[K, V]):
             if 1 in failure.errors:
                 raise failure.errors[1] from None
             text = f"the member was removed, but could not be read: {failure.errors[0]}"
-            raise Uncertain(text) from failure
+            raise unrepeatable(Uncertain(text)) from failure
         return replies[0]
 
     def _run_groups(

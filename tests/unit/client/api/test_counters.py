@@ -64,8 +64,9 @@ def test_an_unacknowledged_increment_raises_uncertain() -> None:
     def lose(operation: Operation) -> None:
         operation.error = Uncertain("no answer in time")
 
-    with pytest.raises(Uncertain):
+    with pytest.raises(Uncertain) as raised:
         make_handle(lose)[0].incr("k")
+    assert not raised.value.retry_safe
 
 
 def test_async_counters_increment_decrement_and_read() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 import kvclient
 from kvclient._calls import validation
+from tests.support.fakes.cluster import Hold
 
 
 def test_a_text_view_stores_utf8(db):
@@ -114,3 +115,14 @@ def test_a_timedelta_is_checked_like_its_number_of_seconds():
 def test_a_json_view_accepts_keys_of_different_types(db):
     db.as_json().put("j", {"a": 3, 1: 2})
     assert db.get("j") == b'{"1":2,"a":3}'
+
+
+def test_an_uncertain_update_is_not_safe_to_repeat(db, cluster):
+    def stop_nodes(_):
+        for node in cluster.nodes:
+            node.script = lambda row: Hold() if row.value else None
+        return 1
+
+    with pytest.raises(kvclient.Uncertain) as raised:
+        db.as_json().update("k", stop_nodes, merge=max, timeout=1)
+    assert not raised.value.retry_safe
