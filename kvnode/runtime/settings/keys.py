@@ -34,8 +34,8 @@ CLUSTER: Final = (
         default=256,
         unit="partitions",
         doc="The number of equal slices of the hash space. It cannot change after bootstrap. "
-        "Use at least 20 per node for an even load. More partitions make rebalancing "
-        "finer but add overhead on every node.",
+        "For an even load, use at least four per node, or 20 if the nodes' weights differ. "
+        "More partitions make rebalancing finer but add overhead on every node.",
     ),
     Setting(
         key="certs",
