@@ -115,8 +115,8 @@ class Background:
         self.schedule = ExchangeSchedule(
             runner, holdings, limits,
             on_peer_floors=self._on_peer_clocks, changed_after=self._epochs.changed_after,
-            hints_for=hints.pending_for, store=partial(store_streamed, replica),
-            give_up=self._give_up,
+            hints_for=hints.pending_for, has_hints=self._has_hints,
+            store=partial(store_streamed, replica), give_up=self._give_up,
         )  # fmt: skip
         self.reaper = Reaper(runner, replica, holdings, limits, has_hints=self._has_hints)
         self.pruner = Pruner(runner, replica, limits)

@@ -14,7 +14,8 @@ this node lacks.
 
 After a complete anti-entropy comparison, each replica may merge the clock that the other replica
 had when the comparison began. This closes the gaps left by writes that were superseded before they
-reached this replica.
+reached this replica. The gap of a write that no node has any more stays open, but can be *bridged*
+for the watermarks of sessions (kvnode.core.jobs.antientropy.gaps). Bridges are not stored.
 
 A clock is valid for one *term*: an unbroken period in which this node replicates the partition. A
 new term starts with an empty clock when the node becomes a replica again, or starts to replicate
@@ -132,12 +133,16 @@ class NodeClock:
     `save` adds the accumulated changes to a write batch.
     """
 
-    __slots__ = ("_above", "_actors", "_changed", "_drops", "_floor", "_reports", "_terms")
+    __slots__ = (
+        "_above", "_actors", "_bridged", "_changed", "_drops", "_floor", "_reports", "_terms",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self._actors: dict[Partition, dict[int, None]] = {}
         self._floor: dict[Place, int] = {}
         self._above: dict[Place, list[Run]] = {}
+        self._bridged: dict[Partition, dict[int, int]] = {}
+        """For each actor, the counter below which this node has every write that still exists."""
         self._changed: dict[Place, None] = {}
         self._reports: dict[Partition, bytes] = {}
         """The cached encoded clocks of partitions that have not changed."""
@@ -228,9 +233,32 @@ class NodeClock:
         """Return whether this node has seen all the writes that a client session requires.
 
         `watermark` maps each actor (writing node) to the counter up to which its writes are
-        required.
+        required. The writes in a bridged gap are not, unless the watermark names one of them: the
+        session has then seen a write that is lost, and its client must notice that.
         """
-        return all(self.floor(partition, actor) >= counter for actor, counter in watermark.items())
+        return all(
+            self.floor(partition, actor) >= counter or self._is_bridged(partition, actor, counter)
+            for actor, counter in watermark.items()
+        )
+
+    def gap_ends(self) -> dict[Place, int]:
+        """Return, for each entry with gaps, the first counter after its last gap."""
+        return {place: runs[-1][0] for place, runs in self._above.items()}
+
+    def has_open_gap(self, place: Place, end: int) -> bool:
+        """Return whether an entry has a gap below the counter `end` that is not bridged."""
+        bridged = self._bridged.get(place[0], {}).get(place[1], 0)
+        return any(bridged < first <= end for first, _ in self._above.get(place, ()))
+
+    def bridge(self, partition: Partition, ends: Mapping[int, int]) -> None:
+        """Record that this node has each actor's writes below its counter in `ends`, apart from
+        those that no node has.
+        """
+        self._bridged.setdefault(partition, {}).update(ends)
+
+    def drop_bridges(self, partition: Partition) -> None:
+        """Forget a partition's bridges, because a write in one of its gaps may have come back."""
+        self._bridged.pop(partition, None)
 
     def lacks(self, partition: Partition, context: Context) -> list[MissingDots]:
         """Return, for each actor (writing node) in `context`, the writes that this node is missing.
@@ -305,6 +333,7 @@ class NodeClock:
 
     def drop(self, partition: Partition) -> None:
         """Discard the clock of a partition whose records were lost or removed."""
+        self.drop_bridges(partition)
         self._drops[partition] = self.drops_of(partition) + 1
         self._reports.pop(partition, None)
         # Store again the epoch in which this node became a replica, in case the data loss has
@@ -332,6 +361,12 @@ class NodeClock:
                 edge = last
         for partition, report in self._reports.items():
             assert report == self._pack(partition)
+
+    def _is_bridged(self, partition: Partition, actor: int, counter: int) -> bool:
+        """Return whether this node has seen a write, and all gaps below the write are bridged."""
+        bridged = self._bridged.get(partition, {}).get(actor, 0)
+        runs = self._above.get((partition, actor), ())
+        return any(first <= bridged and first <= counter <= last for first, last in runs)
 
     def _add_early(self, place: Place, counter: int, floor: int) -> None:
         self._set(place, floor, [*self._above.get(place, ()), (counter, counter)])

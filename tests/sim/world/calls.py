@@ -131,6 +131,8 @@ class Getting(Call):
         self._check_agreed(result)
         read.context, read.shown = self._opened(result.seen), self._opened(result.shown)
         read.has_overflowed = client.session.may_have_dropped(result.keyspace, result.key)
+        if result.watermark and self._has_skipped_a_gap(read.context, result.watermark):
+            client.on_renounced(read.key, result.seen)
         read.reset_us = client.lost_us.get(read.key, -1)
         client.cluster.watch.require(read.key, partial(self._check_session, result.watermark))
         read.value = result.value
@@ -145,6 +147,21 @@ class Getting(Call):
             client.cluster.watch.ended(read)
         elif is_conditional(read.key):
             client.cluster.watch.conditional.on_plain_read(read)
+
+    def _has_skipped_a_gap(self, context: Context, watermark: bytes) -> bool:
+        """Return whether a read lacks a write that its session has seen, because a replica has
+        bridged the write's gap. That resets the session, so no node may still have the write.
+        """
+        cluster, marks = self._client.cluster, open_watermark(watermark)
+        partition = cluster.partition_of(self._read.key)
+        seen = (*(Dot(*entry) for entry in self._seen.vector.items()), *self._seen.dots)
+        missing = [d for d in seen if d.counter <= marks.get(d.actor, 0) and not covers(context, d)]
+        running = (host.incarnation for host in cluster.hosts.values() if host.incarnation)
+        return any(
+            clock.has_passed(partition, marks) and not clock.has_seen(partition, dot)
+            for clock in (each.replica.node_clock for each in running)
+            for dot in missing
+        )
 
     def _siblings(self, result: Operation) -> Iterable[tuple[Dot, bytes | None]]:
         """Yield the dot and the value of each sibling that a read returned.

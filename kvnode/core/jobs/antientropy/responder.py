@@ -339,6 +339,9 @@ class ExchangeResponder(Service):
             mine = holdings.line(view)
             verdict = RootComparison.SAME if mine.root == line.root else RootComparison.DIFFER
             return RootResult(view.partition, verdict, mine.is_proven, b"")
+        if not line.is_proven and holdings.topology().transfer(view.partition) is None:
+            # The peer may have been restored from a backup that has a lost write.
+            holdings.node_clock.drop_bridges(view.partition)
         theirs, mine = PaxosReport.decode(line.paxos), holdings.line(view)
         # A node clock digest of 0 means that the peer only wants our node clock (our summary of
         # seen writes) and is not comparing records.

@@ -11,7 +11,7 @@ Merkle root hashes of their shared partitions, in batches. Each partition has on
 Normally the owner with the lower node number initiates. A node that may be missing writes in a
 partition (is unproven) initiates regardless of its number, as soon as a peer is reachable and at
 short intervals. Its peers then start no exchange of that partition with it. A former owner also
-initiates, for the data that it still holds.
+initiates, for the data that it still holds, and so does a node that checks a gap in its clock.
 
 Hinted handoff has priority: while the number of hints for a peer is falling, the regular sweep with
 that peer is postponed.
@@ -34,6 +34,7 @@ from kvnode.core.jobs.antientropy.congestion import CongestionWindow
 from kvnode.core.jobs.antientropy.exchange import ExchangeStats
 from kvnode.core.jobs.antientropy.exchange_runner import ANSWER_US, ExchangeRunner
 from kvnode.core.jobs.antientropy.former_replica import FormerReplica
+from kvnode.core.jobs.antientropy.gaps import GapChecker
 from kvnode.core.jobs.antientropy.key_repair import KeyRepairer
 from kvnode.core.jobs.antientropy.progress import AntiEntropyProgress
 from kvnode.core.jobs.antientropy.remote_runner import RemoteExchangeRunner
@@ -106,6 +107,7 @@ class ExchangeSchedule(Service):
         on_peer_floors: OnPeerClock,
         changed_after: Callable[[int], Set[Partition]],
         hints_for: Callable[[NodeNumber], int],
+        has_hints: Callable[[], bool],
         store: Store,
         give_up: Callable[[Partition], None],
     ) -> None:
@@ -118,6 +120,7 @@ class ExchangeSchedule(Service):
             on_peer_floors: Receives each node clock that a peer reports.
             changed_after: Returns the partitions whose owners have changed after an epoch.
             hints_for: Returns the number of hints that this node holds for a peer.
+            has_hints: Returns whether this node holds hints for any other.
             store: Stores a streamed record.
             give_up: Drops all local data of a partition that has been handed over.
         """
@@ -133,6 +136,10 @@ class ExchangeSchedule(Service):
         self._sweeps: TaskGroup[NodeNumber] = self.new_group()
         self.progress = AntiEntropyProgress()
         self.former = FormerReplica(holdings, give_up)
+        self._gaps = GapChecker(
+            holdings, self.new_group(),
+            now=lambda: self.now, holds_unread=lambda: has_hints() or self.former.holds_unread,
+        )  # fmt: skip
         self.copies = StreamReceiver(limits.transfer_bytes_per_s, store)
         self.repairer = KeyRepairer(
             runner, holdings.number, window=limits.exchange_window, per_s=limits.exchange_keys_per_s
@@ -182,6 +189,7 @@ class ExchangeSchedule(Service):
     def on_down(self, peer: NodeNumber) -> None:
         """Abort all comparisons with a peer that has gone down."""
         self._peers.pop(peer, None)
+        self._gaps.abandon()
         self._sweeps.cancel(lambda number: number == peer)
         for runner in self._runners:
             runner.abort(lambda name: name[0] == peer)
@@ -193,6 +201,7 @@ class ExchangeSchedule(Service):
         """
         self._partners = partners_of(self._holdings.topology(), self._holdings.number)
         self.stop(changed)
+        self._gaps.abandon()
         self._sources.forget(changed)
         self.progress.forget(changed)
         self.former.search(self.now)
@@ -266,6 +275,7 @@ class ExchangeSchedule(Service):
         """
         proofs = self._holdings.proofs
         self.former.search_if_due(self.now)
+        self._gaps.start_if_due(len(self._peers))
         if number not in self._partners and not self.former.wanted(number):
             # There is nothing to compare. All such peers share one wake-up.
             interval_us = 1_000 * self._limits.exchange_interval_ms
@@ -278,7 +288,8 @@ class ExchangeSchedule(Service):
             peer.all_at = Instant(self.now + 1_000 * self._limits.exchange_interval_ms)
             peer.hints = None
         initiates = is_for_all and self._holdings.number < number
-        peer.left.extend(proofs.owned() if initiates else self._wanting())
+        wanted = dict.fromkeys((*self._wanting(), *self._gaps.wanted(number)))
+        peer.left.extend(proofs.owned() if initiates else wanted)
         if initiates and self._is_remote(number):
             # The nodes of a region begin at different partitions. Otherwise they would all send
             # the same missed writes across the link at the same time.
@@ -457,6 +468,7 @@ class ExchangeSchedule(Service):
         self.progress.on_complete(begun.peer, view.partition, self.now)
         holdings.lag.on_complete(begun.peer, view.partition, begun.began_at)
         self._count_towards_proofs(begun)
+        self._gaps.on_complete(begun)
         holdings.closer.on_complete(begun.peer, view, theirs.paxos)
 
     def _count_towards_proofs(self, begun: ExchangeStart) -> None:

@@ -230,6 +230,7 @@ class Asking(TaskRig):
             on_peer_floors=lambda *_: None,
             changed_after=lambda since: self.changed.get(since, frozenset()),
             hints_for=lambda _: self.hints,
+            has_hints=lambda: self.hints > 0,
             store=lambda *_: True,
             give_up=lambda _: None,
         )
