@@ -2,7 +2,7 @@
 
 Invariants:
 - A keyspace counts as existing only if a node has reported it during the call.
-- Whoever created the keyspace, the call waits for the nodes to learn of it.
+- The call waits until the nodes have the keyspace, even if another client has created it.
 - An existing keyspace is never changed.
 """
 
