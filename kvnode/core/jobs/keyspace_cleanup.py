@@ -22,13 +22,12 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import NamedTuple
 
 from kvnode.core.base.batch import Family
 from kvnode.core.base.local_store import Page
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.messages.events import NodeNumber
 from kvnode.core.replica.conflict_log import key_of
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import key_in
@@ -81,33 +80,36 @@ class CleanupProgress(NamedTuple):
         return cls(cleaned, aim, family & ~_LEFT, data[_ROW.size :], family >= _LEFT)
 
 
-def _latest(topology: Topology, number: NodeNumber) -> int:
+def _latest(replica: Replica) -> int:
     """Return the latest topology epoch that may have left obsolete data on this node, or 0."""
     # A keyspace whose n is below the cluster's largest n can leave obsolete data, because only some
     # owners of a partition replicate that keyspace. When the largest n grows, a node can regain a
     # partition in which it still holds old data of such a keyspace.
-    settled = 0
+    topology, settled = replica.topology, 0
     if any(each.n < topology.replicas for each in topology.keyspaces):
         settled = max((each.since for each in topology.keyspaces if each.other is None), default=0)
-        if not (topology.transfers or topology.goals):
-            # A node can also hold obsolete data if it regains a partition, at another position in
-            # the preference list, before its old data was dropped.
-            began = (each.epoch for each in topology.terms if each.owner == number)
-            settled = max([settled, *began, *_displacements(topology, number)])
+        if not (topology.transfers or topology.goals) and _may_be_displaced(replica):
+            settled = topology.epoch
     return max(settled, topology.discarded_at)
 
 
-def _displacements(topology: Topology, number: NodeNumber) -> Iterator[int]:
-    """Yield the epochs in which another owner may have been promoted to this node's position.
+def _may_be_displaced(replica: Replica) -> bool:
+    """Return whether this node may hold records of a keyspace that does not reach its position.
 
-    Only racks make owners trade positions (kvnode.core.ring.routes).
+    A transfer can move an owner down its preference list, and a node can regain a partition at a
+    later position before its old data was dropped. The topology does not show either afterwards,
+    but the hash trees do, because each n has its own tree.
     """
-    if len({member.rack for member in topology.members}) > 1:
-        least_n = min(keyspace.n for keyspace in topology.keyspaces)
-        for partition, owner, epoch in topology.terms:
-            owners = topology.owner_numbers[partition]
-            if number in owners[least_n:] and owner in owners[: owners.index(number)]:
-                yield epoch
+    topology, trees = replica.topology, replica.trees
+    least_n = min(keyspace.n for keyspace in topology.keyspaces)
+    for partition in map(Partition, topology.partitions_of(replica.number)):
+        needed_n = topology.owner_numbers[partition].index(replica.number) + 1
+        if needed_n > least_n and (
+            not trees.is_known(partition)
+            or trees.root(partition, needed_n) != trees.root(partition, 0)
+        ):
+            return True
+    return False
 
 
 class KeyspaceCleanup(Service):
@@ -156,7 +158,7 @@ class KeyspaceCleanup(Service):
         # Cache `_latest` per topology: this runs with every timer, and the topology rarely changes.
         if topology is not self._topology:
             self._topology = topology
-            self._latest = _latest(topology, self._replica.number)
+            self._latest = _latest(self._replica)
         latest, progress = self._latest, self._progress
         if not latest:
             return False

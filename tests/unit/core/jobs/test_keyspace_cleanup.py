@@ -128,7 +128,8 @@ def test_data_of_a_recreated_keyspace_is_kept() -> None:
 
 
 def test_nothing_is_scanned_before_a_drop_or_after_its_cleanup() -> None:
-    store = filled()
+    store = Store()
+    store.hold(key("a"), record(version("a1", key=key("a"))))
     store.clean()
     assert store.scans == []
     store.replica.follow(DROPPED)
@@ -329,6 +330,25 @@ def test_returning_replica_removes_records_that_it_replicated_only_earlier() -> 
     store.replica.follow(replace(back, epoch=10))
     store.clean()
     assert store.names(Family.RECORDS) == owned
+    store.check()
+
+
+def test_owner_that_a_transfer_moved_down_removes_the_records_of_its_old_position() -> None:
+    """The keyspace was created during the transfer, which therefore did not keep the positions."""
+    store = Store()
+    names = [key(str(each), MADE) for each in range(100)]
+    partition_of = store.replica.trees.partition_of
+    owned = sorted(name for name in names if 1 in MADE.current_replicas(partition_of(name), 1))
+    for name in owned:
+        store.hold(name, record(version("a1", key=name)))
+    store.replica.follow(replace(MADE, epoch=9))
+    store.clean()
+    assert store.scans == [], "the node holds only what it replicates"
+    place, rows = partition_of(owned[0]), [*MADE.owner_numbers]
+    rows[place] = rows[place][::-1]
+    store.replica.follow(replace(MADE, owner_numbers=tuple(rows), epoch=10))
+    store.clean()
+    assert store.names(Family.RECORDS) == [name for name in owned if partition_of(name) != place]
     store.check()
 
 
