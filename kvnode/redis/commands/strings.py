@@ -197,7 +197,7 @@ def _order_of_set(arguments: list[bytes]) -> Order:
     "SET", -3, keys=ONE_KEY, roles=WRITES, reads_if=_returns_old, order=_order_of_set,
     availability=Availability.WRITE,
     differences="With NX, XX, GET or KEEPTTL it is a conditional write, which needs a majority of "
-    "the key's replicas; on a counter it then works as GETSET does. "
+    "the key's replicas, also during a partition. On a counter it then works as GETSET does. "
     "Without a TTL option, the key gets its keyspace's default TTL, if there is one. A key must "
     "have 1 to 4,096 bytes. A value above `value_bytes` is stored in parts, as by `kvnode load`.",
 )  # fmt: skip
