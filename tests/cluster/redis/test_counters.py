@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+
+import pytest
 
 from tests.support.clients.resp import RespClient, packed
 
@@ -15,3 +22,31 @@ def test_exactly_one_of_simultaneous_first_increments_returns_1(trio) -> None:
             for client in clients:
                 client.socket.sendall(packed("INCR", f"hits:{key}"))
             assert sorted(client.receive() for client in clients) == [1, 2, 3]
+
+
+@pytest.mark.slow
+def test_writes_wait_for_the_last_other_replica_and_are_applied_once(cluster) -> None:
+    """The node suspects the frozen replica at once, but a Redis client has no other to try."""
+    nodes = cluster(3, settings="[limits]\nsilence_ms = 60000\n")
+    nodes.kill("n3")
+    nodes.wait_linked()
+    stop = threading.Event()
+
+    def repeat(command) -> None:
+        with RespClient(nodes.node("n1").address) as redis:
+            for number in itertools.count(1):
+                assert redis(*command) == number
+                if stop.wait(0.001):
+                    return
+
+    commands = [each for key in "abc" for each in (("INCR", key), ("RPUSH", f"list {key}", "x"))]
+    with ThreadPoolExecutor(len(commands)) as pool:
+        jobs = [pool.submit(repeat, command) for command in commands]
+        try:
+            for number in (signal.SIGSTOP, signal.SIGCONT) * 3:
+                time.sleep(0.6)
+                nodes.local.signal("n2", number)
+        finally:
+            stop.set()
+    for job in jobs:
+        job.result()

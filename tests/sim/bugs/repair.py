@@ -9,6 +9,7 @@ from typing import Any
 
 from kvnode.core.jobs.antientropy import tree_rebuild
 from kvnode.core.jobs.antientropy.exchange_runner import ExchangeRunner
+from kvnode.core.jobs.antientropy.gaps import GapChecker
 from kvnode.core.jobs.handoff import Handoff
 from kvnode.core.jobs.reaping.reaper import ReapBlocker, ReapProof
 from kvnode.core.keys import StorageKey
@@ -190,3 +191,15 @@ def _replica_and_fallback_both_count() -> Sequence[Place]:
         return len(counted) >= self.writes[0].w
 
     return [(WriteOp, "_is_met", broken)]
+
+
+@mutant("a gap is bridged while a replica is down", breaks="5-session-goes-on")
+def _gap_bridged_unchecked() -> Sequence[Place]:
+    """A node bridges each gap in its clock, although a replica that is down may have the write."""
+
+    def start_if_due(self: GapChecker, reachable: int) -> None:
+        clock = self._holdings.node_clock
+        for (partition, actor), end in clock.gap_ends().items():
+            clock.bridge(partition, {actor: end})
+
+    return [(GapChecker, "start_if_due", start_if_due)]
