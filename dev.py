@@ -45,8 +45,8 @@ CHECKS = (
 """The static checks that run before pytest. The first takes longer than all the others."""
 
 PYTEST = ("python", "-m", "pytest")
-WORKERS = min((os.cpu_count() or 1) + 1, 8)
-"""There is one more worker than cores, because tests of real clusters often wait."""
+WORKERS = min((os.cpu_count() or 1) + 2, 8)
+"""There are more workers than cores, because tests of real clusters often wait."""
 PARALLEL = ("--numprocesses", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder")
 """A file's tests stay on one worker, because they may share a cluster."""
 TIERS = {"--quick": ("-m", "not slow"), "--slow": ("-m", "slow"), "--all": ()}

@@ -28,7 +28,7 @@ from tests.sim.world.host import Host
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
-_PARTS = scaled(4, soak=20)
+_PARTS = scaled(2, soak=20)
 """The number of tests that the random plans are divided into, so that they can run in parallel."""
 _EACH = scaled(3, soak=100)
 """The number of plans per part."""

@@ -75,7 +75,8 @@ JOBS = (
     Job("other stores", ("tests/cluster/tooling/test_bench_peers.py",)),
     Job("overload", ("tests/cluster/faults/test_overload.py",)),
     Job("damaged, full and failing disks", (
-        "tests/cluster/faults/test_damage.py", "tests/unit/storage/test_rebuild.py",
+        "tests/cluster/faults/test_damage.py", "tests/cluster/faults/test_room.py",
+        "tests/unit/storage/test_rebuild.py",
     )),
     _rolling("rolling kill", "kill"),
     _rolling("rolling pause", "pause"),

@@ -87,7 +87,7 @@ class Application:
 
 
 @pytest.mark.timeout(3 * SECONDS + 5 * WITHIN_S)
-@pytest.mark.parametrize("store", ["memory", "disk"])
+@pytest.mark.parametrize("store", ["memory", "disk"][: scaled(1, soak=2)])
 def test_a_cache_outlasts_an_outage(store):
     settings = f"[limits]\nmemory_store_bytes = {MEMORY}\n" if store == "memory" else ""
     with Cluster(3, links=False, settings=settings, command=tiny_store.COMMAND) as nodes:

@@ -12,13 +12,14 @@ import pytest
 import kvclient
 from tests.support.processes.disks import on_small_disks, used_mib
 from tests.support.processes.nodes import Nodes, until
+from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
 
 Cluster = Callable[..., Nodes]
 
 _DISK_MIB = 64
-_ROUNDS = 3
+_ROUNDS = scaled(2, soak=3)
 _VALUE = random.Random(1).randbytes(800_000)  # Random bytes do not compress.
 _SETTINGS = """
 [limits]

@@ -135,7 +135,7 @@ def test_value_deleted_while_a_replica_was_down_is_never_read_again(seed: int) -
     cluster.hosts[c].kill()
     cluster.run(2_000_000)
     assert client.delete(KEY, at=a).outcome == OK
-    cluster.run(3_600_000_000)
+    cluster.run(scaled(300, soak=3_600) * 1_000_000)
     cluster.hosts[c].start()
     cluster.run(10_000)
     for at in (c, b, a):

@@ -30,7 +30,7 @@ def check_without_expiry(stage):
     assert not stage.world.watch.excuses.used
 
 
-@pytest.mark.parametrize("number", range(scaled(4, soak=100)))
+@pytest.mark.parametrize("number", range(scaled(2, soak=100)))
 def test_random_plan_with_consumers_breaks_no_invariant(number):
     seed = FEED_SEEDS + derive(run_seed(), "feed plans") % (1 << 32) + number
     verdict = run(generate(seed))
