@@ -66,10 +66,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare the quick tier from importing the files whose tests are all slow."""
-    if config.option.markexpr == "not slow" and collection_path.match("test_*.py"):
-        return True if _SLOW_FILE.search(collection_path.read_text("utf-8")) else None
-    return None
+    """Spare each tier from importing the files whose tests are all in the other one."""
+    tier = config.option.markexpr
+    if tier not in ("slow", "not slow") or not collection_path.match("test_*.py"):
+        return None
+    text = collection_path.read_text("utf-8")
+    is_skipped = "mark.slow" not in text if tier == "slow" else _SLOW_FILE.search(text)
+    return True if is_skipped else None
 
 
 class _Backwards(pytest.Dir):

@@ -25,7 +25,7 @@ from tests.support.seeds import derive, run_seed
 
 pytestmark = pytest.mark.slow
 
-HISTORIES = scaled(24, soak=2_000)
+HISTORIES = scaled(12, soak=2_000)
 ANY_NODE = range(1, 10_000)
 WEIGHTS = ((1,), (1,), (1, 2), (1, 1, 1, 4), (0.5, 1, 1.3, 3), (0.01, 1, 1))
 

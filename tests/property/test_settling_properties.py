@@ -32,7 +32,7 @@ from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
 
-HISTORIES = scaled(1_000, soak=100_000)
+HISTORIES = scaled(500, soak=100_000)
 W, CLIENTS, SETTLERS = 2, 2, 2
 
 

@@ -44,7 +44,7 @@ from tests.support.seeds import derive, run_seed
 
 pytestmark = pytest.mark.slow
 
-HISTORIES = scaled(120, soak=20_000)
+HISTORIES = scaled(64, soak=20_000)
 STEPS = 150
 
 

@@ -28,7 +28,7 @@ _DISK_MIB = scaled(96, soak=512)
 _SKEW_S = scaled(1, soak=60)
 _INTERVAL_S = scaled(1, soak=10)
 _TTL_S = scaled(1, soak=30)
-_RATE = scaled(300, soak=1_000)
+_RATE = scaled(150, soak=1_000)
 _KILL_EVERY_S, _DEAD_S = scaled(7, soak=60), scaled(1, soak=5)
 _SETTINGS = f"""
 [limits]

@@ -34,7 +34,7 @@ THE_SUITE = "python3 dev.py test"
 """This command is not typed, because it would run this test again."""
 _SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
 _END = "--- end of output"
-_NEVER_CLONED = shutil.ignore_patterns(".*", "__pycache__", "bench", "docs")
+_NEVER_CLONED = shutil.ignore_patterns(".*", "bench", "docs")
 
 
 def commands(page: str) -> Iterator[tuple[str, str]]:
@@ -102,11 +102,12 @@ def clone(tmp_path: Path, base: int) -> Path:
 def adapted(text: str, base: int) -> str:
     """Return the text with the nodes' default ports replaced by free ones.
 
-    Outside a soak run, the copy of Python's standard library skips its largest parts: its tests
-    and its binary libraries.
+    Outside a soak run, the copy of Python's standard library skips its largest parts, such as
+    its tests and its binary libraries.
     """
     if not is_soak():
-        text = text.replace("'__pycache__'", "'__pycache__', 'config-*', 'test', '*.so'")
+        skipped = "'config-*', '*test', '*.so', '*.whl', 'idlelib', 'lib2to3', 'encodings'"
+        text = text.replace("'__pycache__'", f"'__pycache__', {skipped}")
     text = text.replace("redis-cli ", "redis-cli --no-raw ")  # as on a terminal
     return with_ports(text, base)
 

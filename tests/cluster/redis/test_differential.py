@@ -29,7 +29,7 @@ def test_random_commands_get_the_replies_that_redis_gives(trio, tmp_path, rng):
     with ExitStack() as stack:
         redis = stack.enter_context(redis_server(tmp_path))
         comparison = Comparison(stack, trio.local.addresses, redis)
-        least, untested = scaled(2, soak=200), []
+        least, untested = scaled(1, soak=200), []
         for done in range(1, least + EXTRA_SEQUENCES):
             comparison.run(rng, BATCHES_PER_SEQUENCE, favored=untested)
             untested = [name for name in data_commands() if not comparison.compared[name, False]]

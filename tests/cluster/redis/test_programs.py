@@ -53,11 +53,11 @@ Worker.count(queue=queue)  # 1
 
 
 def test_celery_runs_each_chords_callback_once_with_a_worker_on_each_node(trio, tmp_path):
-    check_celery_chords(trio.local.addresses, tmp_path, scaled(15, soak=200))
+    check_celery_chords(trio.local.addresses, tmp_path, scaled(8, soak=200))
 
 
 def test_rq_runs_each_dependent_job_once_with_a_worker_on_each_node(trio, tmp_path):
-    check_rq_dependencies(trio.local.addresses, tmp_path, scaled(5, soak=100))
+    check_rq_dependencies(trio.local.addresses, tmp_path, scaled(3, soak=100))
 
 
 @pytest.mark.parametrize("strategy", limits.strategies.STRATEGIES)

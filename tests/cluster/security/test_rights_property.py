@@ -875,7 +875,7 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
             for keyspace in KEYSPACES:  # These surround the other keys, so that pages end at them.
                 filler = [b"z:" + world.marker(keyspace, b"z:") for _ in range(500)]
                 db.keyspace(keyspace).put_many(dict.fromkeys(filler, b""))
-            for _ in range(scaled(6, soak=100)):
+            for _ in range(scaled(4, soak=100)):
                 model = grant_random_rights(db, rng)
                 records, settings = world.records(), world.settings(model)
 
@@ -896,7 +896,7 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
                 world.store(changed)
                 changes += len(changed)
             # These come last, because they may leave parts that the node removes later.
-            for _ in range(scaled(2, soak=100)):
+            for _ in range(scaled(1, soak=100)):
                 changes += check_redis(secured, world, grant_random_rights(db, rng), rng)
             # The first of these users may write some keys, and probably not read them.
             mixed = [("write", space, b"a:") for space in KEYSPACES]

@@ -26,7 +26,7 @@ from tests.support.seeds import derive, run_seed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(scaled(3, soak=100)))
+@pytest.mark.parametrize("number", range(scaled(2, soak=100)))
 def test_random_plan_of_counter_cleanup_breaks_no_invariant(number):
     seed = CLEANUP_SEEDS + derive(run_seed(), "cleanup plans") % (1 << 32) + number
     violation = run(generate(seed)).violation

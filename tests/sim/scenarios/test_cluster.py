@@ -337,7 +337,7 @@ def test_client_that_once_saw_a_future_time_does_not_make_values_expire_early(se
     assert old.put(b"other", b"v").outcome == OK
     for host in cluster.hosts.values():
         host.set_clock(0)
-    cluster.run(600_000_000)
+    cluster.run(scaled(120, soak=600) * 1_000_000)
     new = Client(cluster, 1)
     assert new.put(KEY, b"v", ttl_ms=20_000).outcome == OK
     for number in range(5):

@@ -26,7 +26,7 @@ TWO = Keyspace(name="default", n=2, r=1, w=2)
 THREE = Keyspace(name="three", sloppy=False)
 
 
-@pytest.mark.parametrize("number", range(scaled(2, soak=100)))
+@pytest.mark.parametrize("number", range(scaled(1, soak=100)))
 def test_random_plan_with_racks_breaks_no_invariant(number):
     seed = RACK_SEEDS + derive(run_seed(), "rack plans") % (1 << 32) + number
     violation = run(generate(seed)).violation

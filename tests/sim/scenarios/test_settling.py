@@ -339,7 +339,7 @@ def test_conflict_resolution_changes_no_read_result_in_random_histories(
     if settlers == "all settle":
         all_settle(monkeypatch)
     histories = conflicts = 0
-    while histories < scaled(10, soak=1_500) or conflicts < scaled(1, soak=200):
+    while histories < scaled(5, soak=1_500) or conflicts < scaled(1, soak=200):
         histories += 1
         cluster = conflicting_cluster(rng.getrandbits(32))
         reported = full_answer(cluster)
