@@ -118,6 +118,7 @@ class Client:
         assert engine.session is not None
         self.engine = engine
         time_ms = cluster.wall_ms - lag_ms
+        engine.clock.set_max_skew(cluster.limits.max_skew_ms)
         engine.clock.observe(hlc_of_ms(time_ms), time_ms, self.now_s)
         topology = topology_of(encode_topology(cluster.topology))
         engine.session.bind(topology.cluster_id, topology.partition_bits)
