@@ -48,7 +48,12 @@ def test_nodes_exit_when_their_data_directory_is_removed(cluster: Cluster) -> No
     fill(nodes, "first")
     living = [process for name in nodes.ids if (process := nodes.node(name).process())]
     assert len(living) == 2
-    shutil.rmtree(nodes.local.directory)
+
+    def is_removed() -> bool:  # A running node can create a file during the removal.
+        shutil.rmtree(nodes.local.directory, ignore_errors=True)
+        return not nodes.local.directory.exists()
+
+    until(is_removed, what="removing the directory")
     assert all(process.wait(60) for process in living)
     assert [nodes.local.exit_status(process.pid) for process in living] == [70, 70]
 
