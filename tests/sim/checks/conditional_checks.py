@@ -17,7 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvnode.core.base.batch import Family
-from kvnode.core.keys import StorageKey
+from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import Dot, Record
 from kvnode.core.versions.hlc import wall_ms
@@ -226,11 +227,29 @@ class ConditionalChecks:
             )
             for actor in set(lacking[0]).intersection(*lacking)
         )
+        if Excuse.LOST_DOT in granted and is_lost:
+            return True
         topologies = (cluster.born, *cluster.epochs.values())
         factors = {space.n for each in topologies for space in each.keyspaces}
-        return (Excuse.LOST_DOT in granted and is_lost) or (
-            Excuse.MIXED_REPLICATION in granted and len(factors) > 1
+        return (
+            Excuse.MIXED_REPLICATION in granted
+            and len(factors) > 1
+            and not any(
+                self._can_learn(replica.number, partition, Dot(*dot))
+                for replica, gaps in zip(replicas, lacking, strict=True)
+                for dot in gaps.items()
+            )
         )
+
+    def _can_learn(self, node: NodeNumber, partition: Partition, dot: Dot) -> bool:
+        """Return whether a dot is in the node clock of a replica that stores all of a node's
+        keyspaces, which is a clock that the node may adopt.
+        """
+        topology = self._cluster.topology
+        rows = [set(topology.holders(partition, each.copies)) for each in topology.keyspaces]
+        peers = set.intersection(*(row for row in rows if node in row))
+        running = (self._cluster.hosts[peer].incarnation for peer in peers)
+        return any(each and each.replica.node_clock.has_seen(partition, dot) for each in running)
 
     def _record(self, node: int, key: StorageKey) -> Record:
         (data,) = self._cluster.hosts[node].engine.multi_get(Family.RECORDS, (key,))
