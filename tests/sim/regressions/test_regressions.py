@@ -3,18 +3,19 @@
 Each plan is a JSON file in tests/sim/regressions, shrunk by tests/sim/shrink.py. Its comment
 describes the bug and the fix. Changes to the plan generator do not affect saved plans. Each plan
 must break the same invariant again when its fix is reverted; one that no longer does proves nothing
-and should be deleted.
+and should be deleted. If the fault was in the checker, the plan must break the invariant with a
+mutant instead, which shows that the corrected check still finds a real bug.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvnode.core.jobs.antientropy.responder import ExchangeResponder
+from kvnode.core.jobs.antientropy.responder import ExchangeResponder, Holdings
 from kvnode.core.jobs.conflicts.settler import Settler
 from kvnode.core.jobs.integrity import rollback
 from kvnode.core.jobs.reaping.reap_proof import ReapProof
@@ -22,6 +23,8 @@ from kvnode.core.messages.background import TakeOver
 from kvnode.core.messages.events import Instant, NodeNumber, Outbox
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.space import Space
+from kvnode.core.replica.tombstones import ReapedRecord
+from kvnode.core.requests.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.read import Effects, Phase, ReadOp
 from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
@@ -33,6 +36,7 @@ from kvnode.runtime.peers import identity, incarnations
 from kvnode.runtime.pump import BLOCKED
 from kvproto import peer_pb2
 from tests.sim.bugs.planted import Mutant, Place, planted
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.checks import healing
 from tests.sim.regressions.reverted import (
     recovery_waits_for_damaged_replicas,
@@ -172,7 +176,28 @@ def _a_direct_read_does_not_wait_for_the_sync() -> list[Place]:
     return [(Outbox, "answer", early)]
 
 
-BEFORE: dict[str, Callable[[], list[Place]]] = {
+def _finished_operations_keep_their_slots() -> list[Place]:
+    return [(Admission, "done", lambda self, count, now: AdmissionDecision())]
+
+
+def _a_reaped_delete_supersedes_newer_writes() -> list[Place]:
+    return [(ReapedRecord, "outranks", lambda self, version: True)]
+
+
+def _no_node_clock_is_adopted() -> list[Place]:
+    return [(Holdings, "take_over", lambda *_: None), (healing, "_WAIT_US", 15_000_000)]
+
+
+BEFORE: dict[str, Callable[[], Sequence[Place]]] = {
+    "a-stored-promise-is-damaged": MUTANTS["durable"].places,
+    "a-burst-between-regions-without-retries": _finished_operations_keep_their_slots,
+    "a-former-replica-holds-a-write-older-than-a-reaped-delete": (
+        MUTANTS["a former replica deletes at once"].places
+    ),
+    "a-former-replica-holds-a-write-newer-than-a-reaped-delete": (
+        _a_reaped_delete_supersedes_newer_writes
+    ),
+    "different-n-leaves-a-gap": _no_node_clock_is_adopted,
     "a-put-is-read-and-superseded-in-one-turn": _a_direct_read_does_not_wait_for_the_sync,
     "the-home-of-a-list-has-no-disk-space": _a_node_without_space_stays_the_home,
     "known-peers-fill-several-pages": _only_the_first_page_of_peers_is_loaded,
