@@ -10,6 +10,7 @@ Invariants:
   empty.
 - A replica's term began when it became a replica or was promoted, or when a lost replica restarted
   it. That lost replica was in the same partition, or is the one that it replaces.
+- A node that gains a keyspace which has another replica begins a new term.
 - A stage ends only once its condition holds, and the replicas that serve reads change in no other
   way.
 - Once failures stop, rebalancing ends with a placement that resuming does not change.
@@ -204,6 +205,10 @@ class History:
             is_restarted = began == now.epoch and (takes_over or is_promoted)
             assert began == was.get(owner, now.epoch) or is_restarted, (partition, owner)
             self.begun[partition, owner] = began
+        for keyspace in (each for each in before.keyspaces if now.stored(each.stored)):
+            old, new = (each.holders(partition, keyspace.n) for each in (before, now))
+            for owner in {*new} - {*old} if len(new) > 1 else ():
+                assert now.term(partition, owner) == now.epoch, (partition, owner, keyspace.name)
 
     def check_row(
         self, partition: int, before: Topology, now: Topology, lost: tuple[int, ...]

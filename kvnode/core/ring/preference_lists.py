@@ -5,7 +5,8 @@ target list.
 
 Invariants:
 - A member's term begins in the epoch that makes it a replica of a partition, and ends when it stops
-  being one. A promotion to an earlier position begins a new term.
+  being one. A new term also begins whenever it gains a keyspace by moving to an earlier position of
+  either list, because its node clock may cover that keyspace's writes, which it lacks.
 - An owner moves up to a position that adds a keyspace only as a pending replica, because it would
   otherwise be trusted for that keyspace at once.
 """
@@ -25,7 +26,6 @@ from kvnode.core.ring.types import (
     TargetReplicas,
     Transfer,
     TransferStage,
-    moved_up,
 )
 
 
@@ -135,6 +135,7 @@ def terms_after(
     terms so far.
     """
     terms = {(each.partition, each.owner): each.epoch for each in known}
+    ns = {keyspace.copies for keyspace in before.keyspaces}
     for partition, lists in enumerate(zip(before.owner_numbers, read, strict=True)):
         was, now = before.transfer(partition), moving.get(partition)
         if lists[0] == lists[1] and was == now:
@@ -144,13 +145,18 @@ def terms_after(
             if owner not in holds:
                 terms.pop((partition, owner), None)
         terms |= {(partition, owner): epoch for owner in holds if owner not in held}
-        if now is not None and (now.stage, now.since) == (TransferStage.FILLING, epoch):
-            terms |= {(partition, owner): epoch for owner in moved_up(lists[1], now.owners)}
+        for n in ns:
+            # A keyspace's only replica has no other from which it could catch up.
+            if len(replicas := _all_replicas(lists[1], now, n)) > 1:
+                gaining = replicas.keys() - before.holders(partition, n)
+                terms |= {(partition, owner): epoch for owner in gaining}
     return tuple(OwnerTerm(*place, began) for place, began in sorted(terms.items()))
 
 
-def _all_replicas(read: PreferenceList, transfer: Transfer | None) -> Mapping[int, None]:
-    both = read if transfer is None else read + transfer.owners
+def _all_replicas(
+    read: PreferenceList, transfer: Transfer | None, n: int | None = None
+) -> Mapping[int, None]:
+    both = read[:n] if transfer is None else read[:n] + transfer.owners[:n]
     return dict.fromkeys(number for number in both if number != VACANT)
 
 

@@ -171,3 +171,37 @@ def test_positions_stay_empty_until_enough_nodes_are_added() -> None:
     assert all(owners[0] != 0 for owners in alone.owner_numbers)
     grown = settled(alone, AddNode("n6", "a:6"), AddNode("n7", "a:7"))
     assert copies(grown) == [192] * 4
+
+
+def handing_over(read: tuple[int, ...], old: tuple[int, ...], n: int) -> Topology:
+    """Return a cluster without a spare node, in which node 5 is taking partition 0 from node 4."""
+    wide, narrow = Keyspace(name="default", n=4, r=3, w=3), Keyspace(name="few", n=n, r=1, w=n)
+    leaving = changed(born(5, wide, narrow, partitions=4), [RemoveNode("n4")], b"")
+    return replace(
+        leaving,
+        epoch=8,
+        owner_numbers=(read, *leaving.owner_numbers[1:]),
+        transfers=(Transfer(0, old, TransferStage.HANDING_OVER, 8),),
+        goals=(),
+    )
+
+
+def test_replica_that_fills_an_earlier_position_of_the_old_list_starts_a_new_term() -> None:
+    before = handing_over((1, 2, 3, 5), (1, 2, 3, 4), n=2)
+    after = changed(before, [RemoveNode("n2", lost=True)], b"")
+    assert after.holders(0, 2) == (1, 5)
+    assert after.pending_replicas(0) == (5,)
+
+
+def test_replica_that_moves_to_the_first_position_catches_up_with_the_old_first_replica() -> None:
+    before = handing_over((5, 1, 2, 3), (4, 1, 2, 3), n=1)
+    after = changed(before, [RemoveNode("n5", lost=True, accepts_loss=True)], b"")
+    assert after.holders(0, 1) == (1, 4)
+    assert after.pending_replicas(0) == (1,)
+
+
+def test_only_replica_of_a_keyspace_keeps_its_term_when_it_moves_to_the_first_position() -> None:
+    before = born(3, Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
+    after = changed(before, [RemoveNode("n1", lost=True, accepts_loss=True)], b"")
+    assert all(owners[0] for owners in after.owner_numbers)
+    assert after.terms == before.terms
