@@ -226,8 +226,6 @@ class PeerRequests:
     writes: Sequence[ReplicaWrite] = ()
     reads: Sequence[ReplicaRead] = ()
     forwards: Sequence[ClientWrite] = ()
-    epoch: int = 0
-    """The epoch of the sender's topology, or 0 if the sender is this node."""
 
 
 @dataclass(slots=True)

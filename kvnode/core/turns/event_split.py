@@ -55,10 +55,9 @@ def pieces(event: Event) -> list[Event]:
             ones += [ClientOps(session, (), (), (digest,)) for digest in digests]
             ones += [ClientOps(session, (), (put,)) for put in puts]
         case PeerRequests(sender, writes, reads, forwards):
-            epoch = event.epoch
-            ones = [PeerRequests(sender, writes=(write,), epoch=epoch) for write in writes]
-            ones += [PeerRequests(sender, reads=(read,), epoch=epoch) for read in reads]
-            ones += [PeerRequests(sender, forwards=(put,), epoch=epoch) for put in forwards]
+            ones = [PeerRequests(sender, writes=(write,)) for write in writes]
+            ones += [PeerRequests(sender, reads=(read,)) for read in reads]
+            ones += [PeerRequests(sender, forwards=(put,)) for put in forwards]
         case PeerReplies(sender, writes, reads, forwards):
             ones = [PeerReplies(sender, writes=(write,)) for write in writes]
             ones += [PeerReplies(sender, reads=(read,)) for read in reads]

@@ -5,8 +5,7 @@ in it. The cleanup of such a partition runs once (kvnode.core.jobs.keyspace_clea
 that was in flight meanwhile would stay forever. The node replies REFUSED_EPOCH, and the sender
 continues with the current replicas.
 
-A write from a sender with a newer topology is accepted, because this node may replicate the key in
-that topology. Writes for partitions that the node does not own at all need no check here, since
+Writes for partitions that the node does not own at all need no check here, since
 kvnode.core.jobs.antientropy.former_replica searches for those periodically.
 """
 
@@ -25,8 +24,6 @@ def reject_misrouted(replica: Replica, event: PeerRequests, out: Outbox) -> Peer
     """Refuse the writes for keys that this node no longer replicates, and return the event without
     those writes.
     """
-    if event.epoch > replica.topology.epoch:
-        return event
     misrouted = {
         at: write
         for at, write in enumerate(event.writes)

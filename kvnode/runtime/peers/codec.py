@@ -153,7 +153,7 @@ class PeerCodec:
         Raises:
             BadFrame: The columns are inconsistent, or there are too many operations.
         """
-        requests, now = PeerRequests(sender, epoch=frame.epoch), self._now_us()
+        requests, now = PeerRequests(sender), self._now_us()
         failures: list[Failure] = []
         try:
             if "writes" in frame:

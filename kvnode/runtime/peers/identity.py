@@ -107,7 +107,11 @@ A longer sync costs the node its links, so the time is enough for a disk that is
 
 
 class TopologyNotDurable(BadFrame):
-    """A frame came too early: its topology, or an earlier one, is still being synced."""
+    """A frame came too early: this node has not been able to store or sync its topology yet.
+
+    The node must not serve the frame. In its older topology, it could count as proven for data that
+    it has yet to receive, or take such data for superseded.
+    """
 
 
 def on_loop(delay_s: float, act: Callable[[], None]) -> object:
@@ -596,16 +600,17 @@ class NodeIdentity:
             TopologyNotDurable: This node cannot use the frame's topology yet.
         """
         self.observe(frame.hlc)
+        is_refused = False
         if "topology" in frame and frame.topology.epoch > self._newest_epoch:
             try:
                 self.install(frame.topology)
             except (ValueError, AssertionError) as exc:
                 raise BadFrame("the topology is not valid for this cluster") from exc
             except (StorageStalled, StorageFull) as exc:
-                # No retry is needed: peers resend the topology when they see our older epoch.
+                is_refused = True  # Peers resend the topology when they see our older epoch.
                 if not self._is_syncing:
                     log.info("topology_waits epoch=%d why=%s", frame.topology.epoch, exc)
-        if self._is_syncing and frame.epoch > self.topology.epoch:
+        if (is_refused or self._is_syncing) and frame.epoch > self.topology.epoch:
             raise TopologyNotDurable(f"{self.id} is waiting for its disk to store a new topology")
         if self._membership is not None and "hello" in frame:
             self._membership.on_hello(frame.hello.node, frame.epoch)

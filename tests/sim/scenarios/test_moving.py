@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.ring.membership import SetNode
+from kvnode.core.ring.changes import changed
+from kvnode.core.ring.membership import RemoveNode, SetNode
 from kvnode.core.ring.topology import Keyspace, TransferStage
 from tests.sim.checks.checker import OK
 from tests.sim.checks.healing import end_well
-from tests.sim.scenarios.clusters import STRICT, cluster_of, until
+from tests.sim.scenarios.clusters import KEY, NAME, STRICT, cluster_of, until
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
@@ -147,3 +148,31 @@ def test_no_operation_fails_during_repeated_rebalancing(seed: int) -> None:
                 assert client.get(key).outcome == OK
             cluster.run(chance.randrange(60_000))
     check_well(cluster)
+
+
+@pytest.mark.parametrize("fault", ["is_exhausted", "is_stalled"])
+def test_replacement_that_cannot_store_the_topology_does_not_count_for_reads(seed, fault):
+    """In its older topology the node has nothing to catch up on, so it would report no value."""
+    cluster = cluster_of(seed, keyspace=STRICT)
+    lost, holder, lagging = cluster.owners(NAME)
+    removal = RemoveNode(f"n{lost}", lost=True)
+    after = changed(cluster.topology, [removal], b"")
+    (heir,) = after.pending_replicas(cluster.partition_of(NAME))
+    cluster.cut(lagging, lost)
+    cluster.cut(lagging, holder)
+    assert Client(cluster, 0).put(KEY, b"value", at=holder).outcome == OK
+    cluster.hosts[lost].kill()
+    cluster.run(5 * SECOND_US)
+    (proposer,) = {*cluster.hosts} - {lost, holder, lagging, heir}
+    cluster.cut(heir, proposer)  # The topology is then the first thing that it cannot store.
+    setattr(cluster.hosts[heir].disk, fault, True)
+    _waited(cluster, cluster.change(proposer, b"lose", removal))
+    cluster.run(SECOND_US)
+    assert heir in cluster.owners(NAME)
+    cluster.isolate(holder)
+    assert Client(cluster, 1).get(KEY, at=lagging).outcome != OK
+
+    setattr(cluster.hosts[heir].disk, fault, False)
+    cluster.heal()
+    until(cluster, lambda: has_moved(cluster))
+    assert Client(cluster, 2).get(KEY, at=lagging, r=3).value == b"value"

@@ -41,7 +41,7 @@ from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.peers.calls import NO_RESPONSE
 from kvnode.runtime.peers.codec import BadFrame, parse_frame, parse_hello
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.identity import NodeIdentity, TopologyNotDurable
 from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
 from kvnode.runtime.peers.link import BULK, LINK, Link, Peer
 from kvnode.runtime.peers.links import Links
@@ -378,7 +378,7 @@ class Transport:
                 self._check_lost_incarnation(handshake.frame.hello)
                 if self._accepted_of(stream) is None:  # The network may duplicate a hello.
                     self._accept(stream, handshake)
-        except StreamEnded:
+        except (StreamEnded, TopologyNotDurable):
             self._transmit(stream, 1, there.on_refused, stream)
         else:
             self._transmit(stream, 1, there.on_welcome, stream, reply)
@@ -526,13 +526,19 @@ class Transport:
         """Pass a frame on an accepted stream to the real link."""
         if (accepted := self._accepted_of(stream)) is not None:
             self._world.note_frame(stream.source, self._identity.number, data)
-            self.inbound.take_frame(accepted.links[is_bulk], data)
+            try:
+                self.inbound.take_frame(accepted.links[is_bulk], data)
+            except TopologyNotDurable:
+                self.end_accepted(accepted)
 
     def on_reply_frame(self, stream: Stream, data: bytes) -> None:
         """Pass a frame on a dialled stream to the real link."""
         if (peer := self._peer_of(stream)) is not None:
             self._world.note_frame(peer.number, self._identity.number, data)
-            peer.on_frame(data)
+            try:
+                peer.on_frame(data)
+            except TopologyNotDurable:
+                self.reset(peer.number)
 
     # ---- heartbeats ----------------------------------------------------------------------
 

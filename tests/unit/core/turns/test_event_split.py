@@ -73,20 +73,20 @@ def test_peer_requests_and_replies_are_split_like_client_operations() -> None:
     requests = [StateRequest(number, key, 1, b"") for number, key in enumerate((KEY, MISSING))]
     found = [ReplicaReadReply(number, Status.DONE, b"", False) for number in (MISSING_ID, 8)]
     assert parted(
-        PeerRequests(2, writes, reads, puts, epoch=3),
+        PeerRequests(2, writes, reads, puts),
         BackgroundRequests(2, requests),
         PeerReplies(2, reads=found),
     ) == (
         [
-            PeerRequests(2, writes=(writes[0],), epoch=3),
-            PeerRequests(2, reads=(reads[1],), epoch=3),
+            PeerRequests(2, writes=(writes[0],)),
+            PeerRequests(2, reads=(reads[1],)),
             BackgroundRequests(2, (requests[0],)),
             PeerReplies(2, reads=(found[1],)),
         ],
         [
-            PeerRequests(2, writes=(writes[1],), epoch=3),
-            PeerRequests(2, reads=(reads[0],), epoch=3),
-            PeerRequests(2, forwards=(puts[0],), epoch=3),
+            PeerRequests(2, writes=(writes[1],)),
+            PeerRequests(2, reads=(reads[0],)),
+            PeerRequests(2, forwards=(puts[0],)),
             BackgroundRequests(2, (requests[1],)),
             PeerReplies(2, reads=(found[0],)),
         ],

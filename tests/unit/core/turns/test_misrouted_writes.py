@@ -1,4 +1,4 @@
-"""Tests that writes for keys no longer replicated are refused, unless their epoch is newer."""
+"""Tests that writes for keys no longer replicated are refused."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ def write(number: int, key: StorageKey, *, fallback_for: int = 0) -> ReplicaWrit
     return sent._replace(fallback_for=fallback_for)
 
 
-def handled(replica: Replica, *writes: ReplicaWrite, epoch: int) -> tuple[list[int], list[int]]:
+def handled(replica: Replica, *writes: ReplicaWrite) -> tuple[list[int], list[int]]:
     """Return the ids of the writes that pass, and of those that are refused."""
     out = Outbox()
-    left = reject_misrouted(replica, PeerRequests(2, writes, epoch=epoch), out)
+    left = reject_misrouted(replica, PeerRequests(2, writes), out)
     replies = out.peers.get(2, [])
     refused = [each.id for each in replies if isinstance(each, ReplicaWriteReply)]
     assert all(each.status is Status.REFUSED_EPOCH for each in replies)  # type: ignore[union-attr]
@@ -62,18 +62,12 @@ def test_only_the_misrouted_write_is_refused() -> None:
     gone, held, elsewhere = at_place(1), at_place(0), at_place(None)
     writes = [write(1, held), write(2, gone), write(3, KEY), write(4, elsewhere)]
     unasked = write(0, gone)
-    for epoch in (0, MADE.epoch - 1, MADE.epoch):
-        assert handled(replica_at(MADE), *writes, unasked, epoch=epoch) == ([1, 3, 4], [2])
+    assert handled(replica_at(MADE), *writes, unasked) == ([1, 3, 4], [2])
 
 
 def test_hinted_write_is_not_treated_as_misrouted() -> None:
     kept = write(1, at_place(1), fallback_for=3)
-    assert handled(replica_at(MADE), kept, epoch=MADE.epoch) == ([1], [])
-
-
-def test_write_from_a_newer_epoch_is_accepted() -> None:
-    replica = replica_at(MADE)
-    assert handled(replica, write(1, at_place(1)), epoch=MADE.epoch + 1) == ([1], [])
+    assert handled(replica_at(MADE), kept) == ([1], [])
 
 
 def test_no_write_is_misrouted_with_uniform_n_or_for_a_dropped_keyspace() -> None:
