@@ -8,10 +8,11 @@ from kvnode.core.jobs.antientropy.former_replica import FormerReplica
 from kvnode.core.jobs.reaping.reap_proof import ReapBlocker, ReapProof
 from kvnode.core.keys import Partition
 from kvnode.core.messages.events import NodeNumber
+from kvnode.core.ring import preference_lists
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT
+from kvnode.core.ring.types import VACANT, PreferenceList, Transfer
 from kvnode.core.versions.dvvset import Record
 from tests.sim.bugs.planted import Place, mutant
 
@@ -45,7 +46,18 @@ def _terms_ignored() -> Sequence[Place]:
 @mutant("a reordered replica trusted", breaks="10-former-owners-keep")
 def _who_moves_forward_is_believed() -> Sequence[Place]:
     """A replica moves forward in its list, although it lacks the keyspaces with a smaller n."""
-    return [(PreferenceLists, "is_free", True)]
+    return [(PreferenceLists, "is_free", True), *_gains_begin_no_term.places()]
+
+
+@mutant("a gained keyspace begins no term", breaks="1-nothing-vanishes")
+def _gains_begin_no_term() -> Sequence[Place]:
+    """A replica that moves into an earlier position keeps its node clock."""
+    replicas = preference_lists._all_replicas
+
+    def broken(read: PreferenceList, transfer: Transfer | None, n: int | None = None) -> object:
+        return replicas(read, transfer) if n is None else {}
+
+    return [(preference_lists, "_all_replicas", broken)]
 
 
 @mutant("reaping ignores the pending replicas", breaks="2-reaped-with-proof")

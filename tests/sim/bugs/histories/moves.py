@@ -13,8 +13,9 @@ from kvnode.core.keys import encode_key
 from kvnode.core.messages.background import KeysResponse
 from kvnode.core.messages.events import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
-from kvnode.core.ring.topology import Keyspace, Transfer
+from kvnode.core.ring.changes import CreateKeyspace
+from kvnode.core.ring.membership import RemoveNode, SetNode, SteerTransfers, TransferAction
+from kvnode.core.ring.topology import Keyspace, Transfer, TransferStage
 from kvnode.core.settings import Limits
 from kvnode.core.versions.resolve import counted_votes
 from tests.sim.bugs.planted import history
@@ -112,6 +113,31 @@ def owners_of_different_numbers_of_copies_change(cluster: Cluster) -> None:
         cluster.run(2 * S)
         assert cluster.run(100 * S, until=lambda: is_still(cluster.topology))
     assert [Client(cluster, 1).get(key, keyspace=ONE.name).value for key in keys] == [b"v"] * 40
+
+
+@finds("a gained keyspace begins no term")
+def a_replica_is_lost_during_a_handover_without_a_spare_node(cluster: Cluster) -> None:
+    """The new fourth replica takes the lost node's position in the old list."""
+    writer = Client(cluster, 0)
+    absence = writer.get(KEY)
+    assert Client(cluster, 1).put(KEY, b"old", w=3).outcome == OK
+    cluster.change(1, b"wide", CreateKeyspace("wide", {"n": 4}))
+    cluster.run(5 * S)
+    first, lost, third, leaving = cluster.topology.owner_numbers[cluster.partition_of(NAME)]
+    cluster.change(first, b"remove", RemoveNode(f"n{leaving}"))
+    handing_over = TransferStage.HANDING_OVER
+    assert cluster.run(
+        60 * S, until=lambda: (moving := transfer(cluster)) and moving.stage is handing_over
+    )
+    cluster.hosts[lost].kill()
+    cluster.change(first, b"lose", RemoveNode(f"n{lost}", lost=True, accepts_loss=True))
+    assert cluster.run(10 * S, until=lambda: cluster.known_to(first).by_number(lost) is None)
+    # The write carries its sibling, which the new replica must not refuse as superseded.
+    cluster.cut(first, third)  # The coordinator then waits for the new replica's reply.
+    writer.put(KEY, b"sibling", context=absence, at=first, wait=False)
+    cluster.run(S // 10)
+    cluster.heal()
+    cluster.run(5 * S)
 
 
 @finds("reaping ignores the pending replicas")
