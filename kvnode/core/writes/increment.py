@@ -22,7 +22,6 @@ from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, Record, covers_all
 from kvnode.core.versions.record import EncodedChange, compiled, decode_pairs, vector_of
 from kvnode.core.versions.types.counter import (
-    CLOSED_ID,
     COUNTER,
     WRITER_HAS_ENDED,
     CounterBase,
@@ -198,8 +197,10 @@ class Increment(Operation):
             if (found := header.type_at(now_ms)) is not None:
                 raise InvalidWrite(wrong_type(found))
             return count.restarted(now_ms, self.expires_ms, is_sure=is_complete)
-        is_unused = not count.totals.of and (base is None or base.write_id == CLOSED_ID)
-        if is_unused and is_member(write.key):
+        is_deleted = base is not None and base.value is None and not count.totals.folded
+        if not count.totals.of and (base is None or is_deleted) and is_member(write.key):
+            # A tombstone's timestamp could be under the hash's watermark, although the command has
+            # seen no need for a restart: the replicas that it read may have purged the tombstone.
             # This base resets nothing, so fields that begin on several nodes at once add up.
             return merge(count, CounterState(CounterBase(write.timestamp, write.write_id, None)))
         if base is not None and self._restarts(count, now_ms):

@@ -140,11 +140,10 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if (member := key.member_in(name, result)) is not None:
         increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
     yield from key.create()
-    # A count that began by itself after the hash's expiry would outlive the hash.
-    may_be_late = 0 < key.header.expiry - key.now_ms <= session.host.limits.timeout_ms
-    if result.timestamp <= key.watermark and (result.timestamp or may_be_late):
+    if 0 < result.timestamp <= key.watermark:
         yield from restart_field(key, name)
-    return (yield from increments.add(session, Target(key.key, member_key(name)), amount))
+    target = Target(key.key, member_key(name), stamp=key.stamp)
+    return (yield from increments.add(session, target, amount))
 
 
 def restart_field(key: TypedKey, name: bytes) -> Steps[None]:

@@ -70,7 +70,8 @@ def require_room(number: int, amount: int) -> None:
 
 def _increment(session: Session, target: Target, amount: int) -> Write:
     if target.member:  # Only the header of a hash takes the keyspace's default TTL.
-        return Write(session.keyspace, target.member, Increment(b"%d" % amount, NEVER), target.key)
+        operation = Increment(b"%d" % amount, NEVER)
+        return Write(session.keyspace, target.member, operation, target.key, timestamp=target.stamp)
     return Write(session.keyspace, target.key, Increment(b"%d" % amount))
 
 

@@ -64,6 +64,8 @@ class Target(NamedTuple):
     """The member's entry key."""
     watermark: int = 0
     """A member whose version is not above this counts as absent."""
+    stamp: int | None = None
+    """The command's timestamp, at which a member's count begins if it is new."""
 
     @property
     def address(self) -> tuple[bytes, bytes]:

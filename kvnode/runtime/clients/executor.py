@@ -86,7 +86,7 @@ class Executor:
         self.validator = validator
         self.clock = clock
         self.submitter = Submitter(host, tracing)
-        self._increments = IncrementCombiner(self.submitter, clock, wall_ms)
+        self._increments = IncrementCombiner(self.submitter, wall_ms)
         self.conditionals = ConditionalRunner(
             self.submitter,
             new_timestamp=lambda: clock.tick(wall_ms()),

@@ -20,7 +20,6 @@ from typing import NamedTuple, Protocol
 
 from kvnode.core.base.moment import Moment
 from kvnode.core.messages.events import ClientWrite, Failure, Outcome, PutResult, Result
-from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller
@@ -59,15 +58,11 @@ class IncrementCombiner:
 
     Args:
         submitter: Passes the combined writes to the core.
-        clock: Issues the timestamps of the combined writes.
         wall_ms: The wall clock.
     """
 
-    def __init__(
-        self, submitter: Submitter, clock: HybridClock, wall_ms: Callable[[], int]
-    ) -> None:
+    def __init__(self, submitter: Submitter, wall_ms: Callable[[], int]) -> None:
         self._submitter = submitter
-        self._clock = clock
         self._wall_ms = wall_ms
         self._writers: CounterWriters[_Waiter] = CounterWriters(most=_COUNTERS)
 
@@ -100,10 +95,9 @@ class IncrementCombiner:
         if not writers:
             return
         batches: dict[int, tuple[Caller, list[ClientWrite], list[Trace]]] = {}
-        timestamp = self._clock.tick(self._wall_ms())
         for op_id, writer in enumerate(writers, 1):
             assert writer.in_flight is not None
-            write, caller = _combined(op_id, writer.in_flight, timestamp)
+            write, caller = _combined(op_id, writer.in_flight)
             _, writes, traces = batches.setdefault(id(caller), (caller, [], []))
             writes.append(write)
             for waiter in writer.in_flight.riders:
@@ -126,17 +120,16 @@ class IncrementCombiner:
         self._send(reissued + self._next_writes(finished))
 
 
-def _combined(
-    op_id: int, pending: PendingIncrement[_Waiter], timestamp: int
-) -> tuple[ClientWrite, Caller]:
+def _combined(op_id: int, pending: PendingIncrement[_Waiter]) -> tuple[ClientWrite, Caller]:
     """Return the write for some increments, and the caller that can wait longest for it."""
     last = pending.riders[0]
     expires_ms, w, moment = last.write.operation.expires_ms, last.write.w, last.write.moment
+    timestamp = last.write.timestamp
     for waiter in pending.riders[1:]:
         if waiter.write.deadline_us > last.write.deadline_us:
             last = waiter
         expires_ms = max(expires_ms, waiter.write.operation.expires_ms)
-        w = max(w, waiter.write.w)
+        w, timestamp = max(w, waiter.write.w), max(timestamp, waiter.write.timestamp)
         if (other := waiter.write.moment) != moment:  # The later time counts, and 0 is the latest.
             at_ms = moment.at_ms and other.at_ms and max(moment.at_ms, other.at_ms)
             moment = Moment(at_ms, moment.is_admitted or other.is_admitted)

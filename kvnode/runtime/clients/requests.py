@@ -59,7 +59,7 @@ class Write(NamedTuple):
     timestamp: int | None = None
     """A caller that sets both the write id and the timestamp can safely retry on any node.
 
-    Increments ignore both.
+    Increments ignore the write id. Combined increments have the latest of their timestamps.
     """
     generation: int = 0
     """If set, the write fails unless this is `Keyspace.generation` + 1."""

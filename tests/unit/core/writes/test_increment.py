@@ -14,11 +14,11 @@ from kvnode.core.versions.types.counter import (
     merge,
 )
 from kvnode.core.writes.counters import restart_id
-from kvnode.core.writes.operation import Change, InvalidWrite
+from kvnode.core.writes.operation import Change, InvalidWrite, RemoteRecord
 from kvproto.counter_writers import first_writer_id
 from kvproto.typed_keys import MEMBER_MARK
 from tests.support.core.increments import ALONE, WRITER, CounterReplica, increment, read
-from tests.unit.core.builders import KEY, WALL_MS, names, put
+from tests.unit.core.builders import KEY, WALL_MS, names, put, record, tombstone
 
 
 def test_increments_add_up_and_a_repeated_attempt_changes_nothing() -> None:
@@ -184,3 +184,17 @@ def test_the_restart_of_a_field_resets_a_counter_that_its_coordinator_has_missed
     owner.replica.begin({key: None}, frozenset(), WALL_MS)
     change = operation.apply(restart._replace(remote=read(missed)), EMPTY, owner.replica.site(key))
     assert merge(COUNTER.state_of(change.record.versions), missed).value(WALL_MS) is None
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("delete_id", [bytes(16), restart_id(7)], ids=["delete", "restart"])
+def test_a_field_begins_to_count_at_its_increment_and_not_at_an_old_tombstone(delete_id, is_local):
+    """The hash may have been deleted since, and the replicas that were read may have purged it."""
+    key = encode_key("default", b"hash") + MEMBER_MARK + b"hfield"
+    deleted = record(tombstone("b1", ms=1, key=key, write_id=delete_id))
+    remote = RemoteRecord(EMPTY if is_local else deleted, True)
+    write, owner = increment(1, 5, key=key, ms=9, remote=remote), CounterReplica()
+    owner.replica.begin({key: None}, frozenset(), WALL_MS)
+    change = write.operation.apply(write, deleted if is_local else EMPTY, owner.replica.site(key))
+    assert change.version.timestamp == write.timestamp
+    assert COUNTER.state_of(change.record.versions).value(WALL_MS) == b"5"

@@ -9,7 +9,6 @@ import pytest
 
 from kvnode.core.messages.events import ClientWrite, ErrorCode, Failure, Outcome, PutResult, Result
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.types.counter import WRITER_HAS_ENDED
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.access.principals import ANYBODY
@@ -32,9 +31,7 @@ class FakeCore:
         self.sent: list[tuple[list[ClientWrite], Any]] = []
         self.results: list[Any] = []
         submitter: Any = self
-        self.combiner = IncrementCombiner(
-            submitter, HybridClock(max_skew_ms=60_000), lambda: WALL_MS
-        )
+        self.combiner = IncrementCombiner(submitter, lambda: WALL_MS)
 
     def submit(self, writes, _caller, _traces, on_results) -> None:
         self.sent.append((writes, on_results))
@@ -68,6 +65,12 @@ def test_combined_increments_wait_for_the_largest_w_among_them() -> None:
     core = FakeCore()
     core.combiner.add([put()._replace(w=w, operation=Increment(b"1")) for w in (1, 3, 2)], core)
     assert [write.w for write in core.sent[0][0]] == [3]
+
+
+def test_combined_increments_have_the_latest_of_their_timestamps() -> None:
+    core, add = FakeCore(), Increment(b"1")
+    core.combiner.add([put()._replace(timestamp=at, operation=add) for at in (5, 9, 7)], core)
+    assert [write.timestamp for write in core.sent[0][0]] == [9]
 
 
 def test_increments_of_different_counters_share_a_batch() -> None:
