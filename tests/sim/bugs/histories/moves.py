@@ -131,7 +131,10 @@ def a_replica_is_lost_during_a_handover_without_a_spare_node(cluster: Cluster) -
     )
     cluster.hosts[lost].kill()
     cluster.change(first, b"lose", RemoveNode(f"n{lost}", lost=True, accepts_loss=True))
-    assert cluster.run(10 * S, until=lambda: cluster.known_to(first).by_number(lost) is None)
+    assert cluster.run(
+        10 * S,
+        until=lambda: not any(cluster.known_to(node).by_number(lost) for node in cluster.hosts),
+    )
     # The write carries its sibling, which the new replica must not refuse as superseded.
     cluster.cut(first, third)  # The coordinator then waits for the new replica's reply.
     writer.put(KEY, b"sibling", context=absence, at=first, wait=False)
