@@ -6,7 +6,6 @@ clock, plus any time for which the machine was suspended. Otherwise the first pu
 would lose to writes acknowledged during it.
 
 Invariants:
-- No two ticks are equal.
 - A tick is above every earlier tick and observed time, except for times that are further ahead of
   the nodes' physical time than the nodes accept (`max_skew`).
 - Old observations expire. Otherwise the error of a fast monotonic clock, or of a briefly wrong node
@@ -145,7 +144,8 @@ class HybridClock:
     def tick(self, now: float, *, above: int = 0, count: int = 1) -> int:
         """Return a timestamp above all earlier ones and above `above`.
 
-        This reserves `count` consecutive timestamps and returns the first.
+        This reserves `count` consecutive timestamps and returns the first. If `above` came from a
+        wrong clock, later ticks do not follow it, because the nodes would refuse their writes.
         """
         assert self._until, "a timestamp was requested before any node reported the time"
         # Include the fraction of a millisecond, so that two clients rarely produce the same
@@ -154,6 +154,8 @@ class HybridClock:
         if stamp <= self._last:
             stamp = self._last + 1
         if stamp <= above:
+            if above >> LOGICAL_BITS > self.wall_ms(now) + self._max_skew_ms:
+                return above + 1
             stamp = above + 1
         self._last = stamp + count - 1
         return stamp

@@ -75,9 +75,13 @@ def test_timestamp_is_just_above_the_highest_observed_hlc() -> None:
 def test_timestamp_exceeds_the_given_bound_even_if_it_is_far_ahead() -> None:
     clock, rival = observed(0), hlc_of_ms(WALL_MS + FAR_MS)
     assert clock.tick(0.0, above=rival) == rival + 1
+    assert ahead_ms(clock, 0.0) == 0, "no node would accept a later write that followed it"
+
+
+def test_later_timestamps_exceed_a_bound_that_is_within_the_allowed_skew() -> None:
+    clock, rival = observed(0), hlc_of_ms(WALL_MS + 500)
+    assert clock.tick(0.0, above=rival) == rival + 1
     assert clock.tick(0.0, above=5) == rival + 2
-    observe(clock, 1.0)
-    assert ahead_ms(clock, 1.0) == 0, "no node would take what is stamped after that"
 
 
 @pytest.mark.slow
