@@ -155,7 +155,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     shares = log_shares(limits, start.disk_bytes)
     peer_levels = PeerLevels(member.number)
     proposer = _known_agreement(engine, topology, member.number, start.incarnation, peer_levels)
-    marks, fences = _known_paxos_state(engine, topology, proposer, start.incarnation)
+    marks, fences = _known_paxos_state(engine, topology)
     node = Node(
         number=member.number,
         actor=start.incarnation,
@@ -174,27 +174,32 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         peer_levels=peer_levels,
     )
     node.replica.proofs.fences.load(fences)
-    if isinstance(origin := engine.multi_get(Family.META, [ORIGIN])[0], bytes):
-        node.replica.journal.origin = JournalOrigin(proposer.voter.store_id, origin)
+    (origin,) = _required(engine, "the journal's id", [ORIGIN])
+    node.replica.journal.origin = JournalOrigin(proposer.voter.store_id, origin)
     node.replica.journal.share = shares.journal
     node.replica.journal.load(scan_all(engine, Family.META, STATE, STATE_END), topology)
     node.replica.live_bytes.load(scan_all(engine, Family.META, TOTALS, TOTALS_END))
     return node, are_whole
 
 
-def _known_paxos_state(
-    engine: Engine, topology: Topology, proposer: Proposer, incarnation: int
-) -> tuple[PaxosMarks, bytes | None]:
-    """Return the acceptor state for conditional writes, and the stored fences.
+def _required(engine: Engine, what: str, keys: Sequence[bytes]) -> list[bytes | None]:
+    """Return the values of some keys in Family.META.
 
-    If any of it is unreadable, a promise may be lost, and the store takes a new id.
+    Raises:
+        StorageDamaged: One of them cannot be read, so the store must be rebuilt.
     """
-    found = engine.multi_get(Family.META, [FENCES, *map(marks_key, range(topology.partitions))])
-    if any(isinstance(each, ReadFailure) for each in found):
-        batch = WriteBatch()
-        proposer.reset(incarnation, batch)
-        engine.write(batch)  # made durable by the later sync that records this start
-    fences, *stored = (each if isinstance(each, bytes) else None for each in found)
+    values: list[bytes | None] = []
+    for found in engine.multi_get(Family.META, keys):
+        if isinstance(found, ReadFailure):
+            raise StorageDamaged(f"{what} cannot be read: {found.reason}")
+        values.append(found)
+    return values
+
+
+def _known_paxos_state(engine: Engine, topology: Topology) -> tuple[PaxosMarks, bytes | None]:
+    """Return the acceptor state for conditional writes, and the stored fences."""
+    keys = [FENCES, *map(marks_key, range(topology.partitions))]
+    fences, *stored = _required(engine, "the state of conditional writes", keys)
     marks = PaxosMarks()
     for partition, data in enumerate(stored):
         if data is not None:
@@ -205,37 +210,30 @@ def _known_paxos_state(
 def _known_agreement(
     engine: Engine, topology: Topology, number: NodeNumber, incarnation: int, levels: PeerLevels
 ) -> Proposer:
-    """Return the node's Paxos state for topology changes, with the promises from its store."""
-    found = engine.multi_get(Family.META, [VOTER, BALLOT, RECOVERY])
-    agreement = Proposer(
-        number,
-        incarnation,
-        topology,
-        levels,
-        voter=_known_voter(engine, found[:2], incarnation),
-        encode=lambda following: encode_topology(following).SerializeToString(),
-        decode=lambda data: decode_topology(kv_pb2.Topology.FromString(data)),
-    )
-    if not isinstance(found[2], ReadFailure):
-        agreement.recovery.load(found[2])
-    return agreement
+    """Return the node's Paxos state for topology changes, with the promises from its store.
 
-
-def _known_voter(
-    engine: Engine, found: Sequence[bytes | ReadFailure | None], incarnation: int
-) -> Acceptor:
-    """Load the Paxos acceptor. If the store may have lost promises, start a new acceptor
-    instead.
+    A damaged store may have lost promises, and takes a new id.
     """
+    keys = [VOTER, BALLOT, RECOVERY]
+    store_id, ballot, recovery = _required(engine, "the state of topology changes", keys)
     voter = Acceptor()
-    store_id, ballot = found
-    if engine.damage or isinstance(store_id, ReadFailure) or isinstance(ballot, ReadFailure):
+    if engine.damage:
         batch = WriteBatch()
         voter.reset(incarnation, batch)
         engine.write(batch)  # made durable by the later sync that records this start
     else:
         voter.load(store_id, ballot)
-    return voter
+    agreement = Proposer(
+        number,
+        incarnation,
+        topology,
+        levels,
+        voter=voter,
+        encode=lambda following: encode_topology(following).SerializeToString(),
+        decode=lambda data: decode_topology(kv_pb2.Topology.FromString(data)),
+    )
+    agreement.recovery.load(recovery)
+    return agreement
 
 
 def _mark_unproven(
@@ -294,9 +292,7 @@ def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> T
 
     Until the first topology change, the file may still change addresses and keyspace settings.
     """
-    found = engine.multi_get(Family.META, [TOPOLOGY])[0]
-    if isinstance(found, ReadFailure):
-        raise StorageDamaged(f"the topology cannot be read: {found.reason}")
+    (found,) = _required(engine, "the topology", [TOPOLOGY])
     known = None if found is None else decode_topology(kv_pb2.Topology.FromString(found))
     if known is not None and known.epoch != FIRST_EPOCH:
         return known

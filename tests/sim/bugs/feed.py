@@ -3,6 +3,7 @@
 from contextlib import nullcontext
 from unittest.mock import patch
 
+from kvnode.core.base.batch import WriteBatch
 from kvnode.core.jobs.journal import handoff
 from kvnode.core.jobs.journal.backfill import TimerBackfill
 from kvnode.core.jobs.journal.expiry import ExpiryScan
@@ -22,7 +23,6 @@ from kvnode.core.requests.quorum.strict_read import StrictRead, source_quorums
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.record import decode
 from kvnode.lifecycle import startup
-from kvnode.storage.port import ReadFailure
 from tests.sim.bugs.planted import everywhere, mutant
 
 
@@ -83,13 +83,16 @@ def _unsynced():
 @mutant("new store id not kept", breaks="15-expires-for-cause")
 def _store_id_is_kept():
     """A node that has once lost its store takes another store id at every start."""
-    known_voter = startup._known_voter
+    known_agreement = startup._known_agreement
 
-    def broken(engine, found, incarnation):
-        store_id, ballot = found
-        return known_voter(engine, (store_id and ReadFailure("planted"), ballot), incarnation)
+    def broken(engine, topology, number, incarnation, levels):
+        proposer = known_agreement(engine, topology, number, incarnation, levels)
+        if proposer.voter.store_id:
+            proposer.reset(incarnation, batch := WriteBatch())
+            engine.write(batch)
+        return proposer
 
-    return [(startup, "_known_voter", broken)]
+    return [(startup, "_known_agreement", broken)]
 
 
 @mutant("copies journaled", breaks="15-few-repeats")

@@ -17,6 +17,7 @@ from kvnode.core.versions.paxos_note import NO_BALLOT, make_ballot
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
+from kvnode.storage.port import StorageDamaged
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import CLUSTER_KEY, topology
 
@@ -62,15 +63,8 @@ def test_damaged_store_takes_a_new_id_and_drops_closed():
 
 
 @pytest.mark.parametrize("key", [marks_key(P), FENCES, VOTER], ids=["marks", "fences", "id"])
-def test_unreadable_paxos_state_leaves_the_store_unnamed_and_unfenced_across_restarts(key):
+def test_unreadable_paxos_state_requires_a_rebuild(key):
     engine = used_store()
     engine.spaces.unreadable[Family.META, key] = "checksum mismatch"
-    started(engine, 11)
-    engine.spaces.unreadable.clear()
-    node = started(engine, 12)
-    fences = node.replica.proofs.fences
-    assert (node.proposer.voter.store_id, fences.is_named, fences.is_fenced(P)) == (
-        11,
-        False,
-        False,
-    )
+    with pytest.raises(StorageDamaged, match="checksum mismatch"):
+        started(engine, 11)
