@@ -135,7 +135,7 @@ def terms_after(
     terms so far.
     """
     terms = {(each.partition, each.owner): each.epoch for each in known}
-    ns = {keyspace.copies for keyspace in before.keyspaces}
+    ns = sorted({keyspace.copies for keyspace in before.keyspaces})
     for partition, lists in enumerate(zip(before.owner_numbers, read, strict=True)):
         was, now = before.transfer(partition), moving.get(partition)
         if lists[0] == lists[1] and was == now:
@@ -148,8 +148,8 @@ def terms_after(
         for n in ns:
             # A keyspace's only replica has no other from which it could catch up.
             if len(replicas := _all_replicas(lists[1], now, n)) > 1:
-                gaining = replicas.keys() - before.holders(partition, n)
-                terms |= {(partition, owner): epoch for owner in gaining}
+                earlier = before.holders(partition, n)
+                terms |= {(partition, owner): epoch for owner in replicas if owner not in earlier}
     return tuple(OwnerTerm(*place, began) for place, began in sorted(terms.items()))
 
 
