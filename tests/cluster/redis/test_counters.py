@@ -35,7 +35,11 @@ def test_writes_wait_for_the_last_other_replica_and_are_applied_once(cluster) ->
     def repeat(command) -> None:
         with RespClient(nodes.node("n1").address) as redis:
             for number in itertools.count(1):
-                assert redis(*command) == number
+                # A command whose read meets the freeze is refused before it writes.
+                while "NOREPLICAS read quorum" in str(reply := redis(*command)):
+                    if stop.wait(0.001):
+                        return
+                assert reply == number
                 if stop.wait(0.001):
                     return
 
