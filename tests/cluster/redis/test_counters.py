@@ -30,15 +30,17 @@ def test_writes_wait_for_the_last_other_replica_and_are_applied_once(cluster) ->
     nodes = cluster(3, settings="[limits]\nsilence_ms = 60000\n")
     nodes.kill("n3")
     nodes.wait_linked()
-    stop = threading.Event()
+    stop, resumed = threading.Event(), threading.Event()
 
     def repeat(command) -> None:
         with RespClient(nodes.node("n1").address) as redis:
             for number in itertools.count(1):
                 # A command whose read meets the freeze is refused before it writes.
-                while "NOREPLICAS read quorum" in str(reply := redis(*command)):
-                    if stop.wait(0.001):
-                        return
+                # Once the replica runs again, it must succeed.
+                while True:
+                    has_resumed, reply = resumed.is_set(), redis(*command)
+                    if has_resumed or "NOREPLICAS read quorum" not in str(reply):
+                        break
                 assert reply == number
                 if stop.wait(0.001):
                     return
@@ -50,7 +52,9 @@ def test_writes_wait_for_the_last_other_replica_and_are_applied_once(cluster) ->
             for number in (signal.SIGSTOP, signal.SIGCONT) * 3:
                 time.sleep(0.6)
                 nodes.local.signal("n2", number)
+            nodes.wait_linked()
         finally:
+            resumed.set()
             stop.set()
     for job in jobs:
         job.result()
