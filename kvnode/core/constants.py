@@ -238,7 +238,7 @@ SILENT_MS = 100
 It then fails, because the client may succeed through another coordinator.
 """
 NOT_RESPONDING = "not responding"
-"""These words are in the message of a write that has failed after `SILENT_MS`."""
+"""These words are in the message of a read or write that has failed after `SILENT_MS`."""
 
 SERVED_US = 1_000_000
 """A node counts as idle this many microseconds after its last client request. Background work is

@@ -5,10 +5,10 @@ Invariants:
 - Results are delivered as they arrive, so a slow operation does not delay the others.
 - A session ends before the last results of its batch are delivered.
 
-The core soon gives up a write that depends on suspected nodes, so that a client can try another
-coordinator. The executor's callers have no other, and many cannot repeat a write of unknown
-outcome. Such a write is therefore submitted again, with the same id, until those nodes respond or
-are down, or its deadline has passed.
+The core soon gives up a read or write that depends on suspected nodes, so that a client can try
+another coordinator. The executor's callers have no other, and many cannot repeat a write of unknown
+outcome. Such an operation is therefore submitted again, a write with the same id, until those nodes
+respond or are down, or its deadline has passed.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class PendingBatch:
     ) -> None:
         self._host, self._on_results, self._repeater = host, on_results, repeater
         self._given_up: dict[int, Failure] = {}
-        """The latest uncertain failure of each write that has been submitted again."""
+        """The latest failure of each operation that has been submitted again."""
         self._unanswered: dict[int, Op] = {}
         self._failure: Failure | None = None
         self.scans: list[ClientList] = []
@@ -116,23 +116,26 @@ class PendingBatch:
     def _without_repeated(
         self, results: Sequence[Result | ListResult]
     ) -> list[Result | ListResult]:
-        """Submit the writes again that the core has given up early. Return the other results."""
+        """Submit the operations again that the core has given up early, and return the other
+        results.
+        """
         final: list[Result | ListResult] = []
-        writes: list[ClientWrite] = []
+        repeats: list[Op] = []
         for result in results:
             op = self._unanswered.get(result.id)
-            if type(result) is not Failure or type(op) is not ClientWrite:
+            if type(result) is not Failure or op is None:
                 final.append(result)
-            elif result.outcome is not Outcome.UNCERTAIN:
-                final.append(self._given_up.get(op.id, result))
-            elif self._repeater and op.operation.may_forward_twice and _is_early(result):
+            elif self._repeater and _may_repeat(op, result):
                 self._given_up[op.id] = result
-                writes.append(op)
+                repeats.append(op)
+            elif result.outcome is Outcome.NOT_APPLIED or _is_read_timeout(op, result):
+                # An earlier attempt may have been applied, and its failure names the cause.
+                final.append(self._given_up.get(op.id, result))
             else:
                 final.append(result)
-        if self._repeater and writes:
+        if self._repeater and repeats:
             submitter, caller = self._repeater
-            submitter.submit(writes, caller, (), self.push, is_repeat=True)
+            submitter.submit(repeats, caller, (), self.push, is_repeat=True)
         return final
 
     def abort(self, why: str) -> None:
@@ -223,8 +226,16 @@ def first_failure(results: Sequence[object]) -> Failure | None:
     return next((result for result in results if isinstance(result, Failure)), None)
 
 
-def _is_early(failure: Failure) -> bool:
-    return NOT_RESPONDING in failure.message
+def _may_repeat(op: Op, failure: Failure) -> bool:
+    if NOT_RESPONDING not in failure.message:
+        return False
+    if isinstance(op, ClientWrite):
+        return failure.outcome is Outcome.UNCERTAIN and op.operation.may_forward_twice
+    return isinstance(op, ClientGet)
+
+
+def _is_read_timeout(op: Op, failure: Failure) -> bool:
+    return isinstance(op, ClientGet) and failure.code is ErrorCode.TIMEOUT
 
 
 def _span_name(op: Op) -> str:

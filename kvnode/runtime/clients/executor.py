@@ -11,7 +11,7 @@ Invariants:
 - A write is reported as not applied only if none of its attempts can have been applied.
 - A request that fails is not retried. Its caller decides whether to try another node. The
   exceptions are a conditional call with an uncertain outcome
-  (kvnode.runtime.clients.conditional_calls), and a write that waits for suspected nodes
+  (kvnode.runtime.clients.conditional_calls), and a read or write that waits for suspected nodes
   (kvnode.runtime.clients.batches).
 """
 

@@ -25,36 +25,32 @@ def test_exactly_one_of_simultaneous_first_increments_returns_1(trio) -> None:
 
 
 @pytest.mark.slow
-def test_writes_wait_for_the_last_other_replica_and_are_applied_once(cluster) -> None:
+def test_commands_wait_for_the_last_other_replica_and_are_applied_once(cluster) -> None:
     """The node suspects the frozen replica at once, but a Redis client has no other to try."""
     nodes = cluster(3, settings="[limits]\nsilence_ms = 60000\n")
     nodes.kill("n3")
     nodes.wait_linked()
-    stop, resumed = threading.Event(), threading.Event()
+    stop = threading.Event()
 
     def repeat(command) -> None:
         with RespClient(nodes.node("n1").address) as redis:
             for number in itertools.count(1):
-                # A command whose read meets the freeze is refused before it writes.
-                # Once the replica runs again, it must succeed.
-                while True:
-                    has_resumed, reply = resumed.is_set(), redis(*command)
-                    if has_resumed or "NOREPLICAS read quorum" not in str(reply):
-                        break
-                assert reply == number
+                assert redis(*command) == (1 if command[0] == "EXISTS" else number)
                 if stop.wait(0.001):
                     return
 
     commands = [each for key in "abc" for each in (("INCR", key), ("RPUSH", f"list {key}", "x"))]
+    commands += [("EXISTS", "plain"), ("EXISTS", "hash")]
+    with RespClient(nodes.node("n1").address) as redis:
+        redis("SET", "plain", "v")
+        redis("HSET", "hash", "f", "v")
     with ThreadPoolExecutor(len(commands)) as pool:
         jobs = [pool.submit(repeat, command) for command in commands]
         try:
             for number in (signal.SIGSTOP, signal.SIGCONT) * 3:
                 time.sleep(0.6)
                 nodes.local.signal("n2", number)
-            nodes.wait_linked()
         finally:
-            resumed.set()
             stop.set()
     for job in jobs:
         job.result()

@@ -23,12 +23,13 @@ STORED = PutResult(0, b"", (1,), 0, number=b"1")
 
 
 class ScriptedHost:
-    """Records the submitted writes, and answers each with the next result of a script."""
+    """Records the submitted reads and writes, and answers each with the next result of a script."""
 
     why_closed = ""
 
     def __init__(self, *script: Any, checks=None) -> None:
         self.script = list(script)
+        self.reads: list[Any] = []
         self.writes: list[Any] = []
         self.open_sessions = 0
         clock = HybridClock(max_skew_ms=60_000)
@@ -41,6 +42,10 @@ class ScriptedHost:
         return 1
 
     def begin(self, batch, _share, ops):
+        for read in ops.gets:
+            self.reads.append(read)
+            if self.script:
+                batch.push([self.script.pop(0)._replace(id=read.id)])
         for write in ops.puts:
             self.writes.append(write)
             if (result := self.script.pop(0) if self.script else STORED) is not None:

@@ -32,7 +32,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import TypeAlias
 
-from kvnode.core.constants import SILENT_MS
+from kvnode.core.constants import NOT_RESPONDING, SILENT_MS
 from kvnode.core.messages.events import (
     ClientGet,
     ErrorCode,
@@ -504,6 +504,8 @@ class ReadOp:
         usable, r = self.replies.usable, self.request.r
         if usable < r:
             why = f"read quorum not met: {usable} of {r} required replicas responded; {why}"
+        if code is ErrorCode.UNAVAILABLE and 0 < self._late_until_us <= now and self.outstanding():
+            why = f"{why}; a node is {NOT_RESPONDING}"
         self._fail_with(fx, code, why, now)
 
     def _fail_with(self, fx: Effects, code: ErrorCode, text: str, now: Instant) -> None:

@@ -110,6 +110,24 @@ def test_write_stays_uncertain_if_the_suspected_node_turns_out_to_be_down() -> N
     assert result.outcome is Outcome.UNCERTAIN
 
 
+READ_GIVEN_UP = GIVEN_UP._replace(code=ErrorCode.UNAVAILABLE, outcome=Outcome.NONE)
+
+
+@pytest.mark.parametrize(
+    ("last", "message"),
+    [
+        (READ_GIVEN_UP._replace(message="n2 is down"), "n2 is down"),
+        (READ_GIVEN_UP._replace(code=ErrorCode.TIMEOUT, message="too late"), GIVEN_UP.message),
+    ],
+    ids=["down", "deadline"],
+)
+def test_read_is_repeated_until_a_suspected_node_is_down_or_time_is_up(last, message) -> None:
+    host = ScriptedHost(READ_GIVEN_UP, READ_GIVEN_UP, last)
+    (result,) = host.execute(Read("", b"k"))
+    assert (result.code, result.message) == (ErrorCode.UNAVAILABLE, message)
+    assert host.reads == 3 * host.reads[:1] and host.open_sessions == 0
+
+
 def test_failure_of_a_restamped_write_is_uncertain() -> None:
     rejected = Failure(0, ErrorCode.OVERLOADED, Outcome.NOT_APPLIED, "too much", 0, ())
     (result,) = ScriptedHost(STORED._replace(newer=NEWER), rejected).execute(
