@@ -138,6 +138,14 @@ def covers_all(context: Context, other: Context) -> bool:
     return not other.dots or all(covers(context, dot) for dot in other.dots)
 
 
+def split_by_cover(context: Context, other: Context) -> tuple[Context, Context]:
+    """Split `other` into the part that `context` includes, as in `covers_all`, and the rest."""
+    vector = {a: c for a, c in other.vector.items() if context.vector.get(a, 0) >= c}
+    dots = frozenset(dot for dot in other.dots if covers(context, dot))
+    rest = {actor: counter for actor, counter in other.vector.items() if actor not in vector}
+    return Context(vector, dots), Context(rest, other.dots - dots)
+
+
 def join(left: Context, right: Context) -> Context:
     """Return the smallest causal context that includes all writes of `left` and `right`."""
     if covers_all(left, right):

@@ -18,8 +18,8 @@ CHECKED_US = 90 * S
 class Gap:
     """A session that has written KEY through a node, just after a write that only that node has."""
 
-    def __init__(self, seed, *, is_lost=True, is_own=False):
-        self.cluster = cluster = cluster_of(seed)
+    def __init__(self, seed, *, is_lost=True, is_own=False, cluster=None):
+        self.cluster = cluster = cluster or cluster_of(seed)
         self.replicas = a, b, c = cluster.owners(NAME)
         self.partition = cluster.partition_of(NAME)
         keys = (b"%d" % number for number in count())

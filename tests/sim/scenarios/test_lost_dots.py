@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.checks.checker import OK
-from tests.sim.scenarios.clusters import KEY, S
+from tests.sim.scenarios.clusters import KEY, NAME, REAP_US, S, cluster_of, reaped_everywhere
 from tests.sim.scenarios.gap_stage import CHECKED_US, Gap
+from tests.sim.world.client import Client
 
 pytestmark = pytest.mark.slow
 
@@ -39,3 +40,17 @@ def test_session_whose_own_write_was_lost_in_a_checked_gap_keeps_reading(seed):
     for _ in range(2):
         read = gap.client.get(gap.unsent)
         assert (read.outcome, read.value) == (OK, None)
+
+
+def test_session_that_saw_a_reaped_delete_keeps_reading_a_later_write_beyond_a_gap(seed):
+    """Only the node clocks cover the delete, and only the record covers the later write."""
+    cluster = cluster_of(seed)
+    _, b, _ = cluster.owners(NAME)
+    reader = Client(cluster, 2)
+    assert reader.put(KEY, b"old", at=b, w=3).outcome == OK
+    assert reader.delete(KEY, at=b).outcome == OK
+    assert cluster.run(2 * REAP_US, until=lambda: reaped_everywhere(cluster))
+    Gap(seed, is_lost=False, cluster=cluster)
+    for _ in range(3):
+        read = reader.get(KEY, at=b)
+        assert (read.outcome, read.value) == (OK, b"v")

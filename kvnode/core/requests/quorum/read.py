@@ -428,9 +428,9 @@ class ReadOp:
         Those versions may have been deleted and their tombstones purged, so that no record mentions
         them any more. Returns whether a retry was started.
         """
-        if (stricter := with_node_clock_check(self.request)) is None:
+        if (stricter := with_node_clock_check(self.request, self.replies.merged.context)) is None:
             return False
-        self.request, self.replies = stricter, self.replies.for_retry(self.request.seen)
+        self.request, self.replies = stricter, self.replies.for_retry(self.wanted.seen)
         self.contacted.clear()
         return self._request_more(fx, len(self._reachable)) > 0
 

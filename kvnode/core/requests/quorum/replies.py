@@ -16,7 +16,15 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import ClientGet, NodeNumber, ReplicaReadReply, ReplyReport, Status
 from kvnode.core.versions.context import widen_watermark
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, Record, clashes, covers_all
+from kvnode.core.versions.dvvset import (
+    EMPTY,
+    NOTHING_SEEN,
+    Context,
+    Record,
+    clashes,
+    covers_all,
+    split_by_cover,
+)
 from kvnode.core.versions.merge import merge_hint, sync
 from kvnode.core.versions.payloads import majority_payloads, with_payloads
 from kvnode.core.versions.record import (
@@ -91,8 +99,8 @@ class ReadReplies:
         """
         self.reaped = NOTHING_SEEN
         """On a retried read, the causal context of the client's session. Its versions may have been
-        deleted and purged, so they are looked up in the replicas' node clocks (summaries of seen
-        writes) instead of in their records.
+        deleted and purged, so those that no record covers are looked up in the replicas' node
+        clocks (summaries of seen writes).
         """
         self._is_unanimous = False
 
@@ -250,8 +258,8 @@ class ReadReplies:
         """Return an empty set of responses for a retry of the read. Only the list of unreachable
         nodes is carried over.
 
-        In the retry, the replicas' node clocks (summaries of seen writes) must include the
-        session's causal context `seen`.
+        In the retry, the replicas' records and node clocks (summaries of seen writes) must together
+        include the session's causal context `seen`.
         """
         fresh = ReadReplies(self._key, self._owners, own=self._own, holders=self._holders)
         fresh.reaped = seen
@@ -300,16 +308,17 @@ class ReadReplies:
             self.usable += step
 
 
-def with_node_clock_check(request: ClientGet) -> ClientGet | None:
-    """Return a copy of the request that checks the session's context against the owners' node
-    clocks instead of their records.
+def with_node_clock_check(request: ClientGet, found: Context) -> ClientGet | None:
+    """Return a copy of the request that looks for the session's missing writes in the owners' node
+    clocks, or None if the records' context `found` lacks none.
 
-    The context is moved into the request's watermark. Returns None if the request has no context.
+    Only the missing writes move into the request's watermark. A node clock passes a write only once
+    it has all of the actor's earlier writes to the partition, which a record does not need.
     """
-    if request.seen == NOTHING_SEEN:
+    covered, missing = split_by_cover(found, request.seen)
+    if missing == NOTHING_SEEN:
         return None
-    wanted = widen_watermark(request.watermark, request.seen)
-    return request._replace(watermark=wanted, seen=NOTHING_SEEN)
+    return request._replace(watermark=widen_watermark(request.watermark, missing), seen=covered)
 
 
 def _metadata(data: Encoded) -> bytes:

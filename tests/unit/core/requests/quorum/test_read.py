@@ -1224,6 +1224,18 @@ def test_session_read_of_a_reaped_delete_succeeds_once_a_node_clock_covers_it() 
     assert not read.fx.is_open
 
 
+@pytest.mark.parametrize(("again", "is_open"), [(OLD, False), (EMPTY, True)], ids=["kept", "gone"])
+def test_node_clocks_must_cover_only_the_writes_that_no_record_covers(again, is_open) -> None:
+    read = Reading(seen=context("a1", "b1"))
+    for node in (1, 2, 3):
+        read.receive(node, OLD)
+    assert open_watermark(read.op.request.watermark) == {2: 1}
+    for node in (1, 2, 3):
+        read.receive(node, again, covers=True)
+    assert read.fx.is_open == is_open
+    assert open_watermark(read.op.request.watermark) == ({1: 1, 2: 1} if is_open else {2: 1})
+
+
 def test_session_read_fails_if_no_node_clock_covers_its_context() -> None:
     read = Reading(seen=context("b1"))
     for _ in range(2):
