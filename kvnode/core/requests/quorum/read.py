@@ -430,7 +430,8 @@ class ReadOp:
         """
         if (stricter := with_node_clock_check(self.request, self.replies.merged.context)) is None:
             return False
-        self.request, self.replies = stricter, self.replies.for_retry(self.wanted.seen)
+        self.request = stricter
+        self.replies = self.replies.for_retry(self.wanted.seen, self.outstanding())
         self.contacted.clear()
         return self._request_more(fx, len(self._reachable)) > 0
 

@@ -48,6 +48,7 @@ class ReadReplies:
         "_holders",
         "_is_unanimous",
         "_key",
+        "_overdue",
         "_own",
         "_owners",
         "answered",
@@ -102,6 +103,8 @@ class ReadReplies:
         deleted and purged, so those that no record covers are looked up in the replicas' node
         clocks (summaries of seen writes).
         """
+        self._overdue: Sequence[NodeNumber] = ()
+        """On a retried read, the nodes that may still respond to an earlier, lower watermark."""
         self._is_unanimous = False
 
     def add(self, node: NodeNumber, reply: ReplicaReadReply, after_us: int) -> None:
@@ -246,7 +249,7 @@ class ReadReplies:
         """Return whether any owner has seen every write in the request's watermark, which
         summarizes the writes that the client's session has seen.
         """
-        return any(reply.covers for reply in self.answered.values())
+        return any(x.covers and node not in self._overdue for node, x in self.answered.items())
 
     def covers_session(self, request: ClientGet) -> bool:
         """Return whether the responses cover everything that the session has seen."""
@@ -254,15 +257,15 @@ class ReadReplies:
             return False
         return not request.watermark or self.covers_watermark()
 
-    def for_retry(self, seen: Context) -> ReadReplies:
+    def for_retry(self, seen: Context, outstanding: Sequence[NodeNumber]) -> ReadReplies:
         """Return an empty set of responses for a retry of the read. Only the list of unreachable
         nodes is carried over.
 
         In the retry, the replicas' records and node clocks (summaries of seen writes) must together
-        include the session's causal context `seen`.
+        include the session's causal context `seen`. The `outstanding` nodes have not responded yet.
         """
         fresh = ReadReplies(self._key, self._owners, own=self._own, holders=self._holders)
-        fresh.reaped = seen
+        fresh.reaped, fresh._overdue = seen, [*self._overdue, *outstanding]
         fresh.failed = {node: why for node, why in self.failed.items() if why == UNREACHED}
         return fresh
 

@@ -27,7 +27,7 @@ from kvnode.core.requests.quorum.read import Phase, ReadOp
 from kvnode.core.requests.quorum.read_effects import ReadEffects
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
-from kvnode.core.versions.context import open_watermark
+from kvnode.core.versions.context import open_watermark, widen_watermark
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
@@ -1234,6 +1234,19 @@ def test_node_clocks_must_cover_only_the_writes_that_no_record_covers(again, is_
         read.receive(node, again, covers=True)
     assert read.fx.is_open == is_open
     assert open_watermark(read.op.request.watermark) == ({1: 1, 2: 1} if is_open else {2: 1})
+
+
+def test_late_reply_to_the_first_watermark_does_not_cover_the_wider_one_of_the_retry() -> None:
+    read = Reading(seen=context("b1"), watermark=widen_watermark(b"", context("c1")))
+    read.receive(1, OLD)
+    read.receive(2, OLD)
+    read.fall_silent(3)
+    read.wake(1_000 * (SILENT_MS + 100))
+    assert read.fx.contacted == [1, 2, 3, 1, 2, 3]
+    read.receive(3, OLD, covers=True)
+    read.receive(1, OLD)
+    read.receive(2, OLD)
+    assert read.fx.failure.code is ErrorCode.UNAVAILABLE
 
 
 def test_session_read_fails_if_no_node_clock_covers_its_context() -> None:
