@@ -49,7 +49,12 @@ WORKERS = min((os.cpu_count() or 1) + 2, 8)
 """There are more workers than cores, because tests of real clusters often wait."""
 PARALLEL = ("--numprocesses", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder")
 """A file's tests stay on one worker, because they may share a cluster."""
-TIERS = {"--quick": ("-m", "not slow"), "--slow": ("-m", "slow"), "--all": ()}
+TIERS = {
+    "--quick": ("-m", "not slow"),
+    "--slow": ("-m", "slow and not long"),
+    "--long": ("-m", "long"),
+    "--all": (),
+}
 """The options of `dev.py test`, each with the pytest arguments that select its tests."""
 
 
@@ -186,13 +191,13 @@ def check(args: list[str]) -> None:
 
 
 def test(args: list[str]) -> None:
-    """Run the checks and the quick tests; --slow: only the rest; --all: both; ARGS: pytest ARGS."""
+    """Run the checks and the quick tests; --slow, --long, --all: other tiers; ARGS: pytest ARGS."""
     setup("dev")
     os.chdir(ROOT)
     # The tests start hundreds of nodes, and cached bytecode saves a third of each start.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     tier, *rest = args or ["--quick"]
-    if tier != "--slow":
+    if tier not in ("--slow", "--long"):
         check([])
     become(*PYTEST, *((*PARALLEL, *TIERS[tier], *rest) if tier in TIERS else args))
 

@@ -68,10 +68,10 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Spare each tier from importing the files whose tests are all in the other one."""
     tier = config.option.markexpr
-    if tier not in ("slow", "not slow") or not collection_path.match("test_*.py"):
+    if tier not in ("slow and not long", "not slow") or not collection_path.match("test_*.py"):
         return None
     text = collection_path.read_text("utf-8")
-    is_skipped = "mark.slow" not in text if tier == "slow" else _SLOW_FILE.search(text)
+    is_skipped = _SLOW_FILE.search(text) if tier == "not slow" else "mark.slow" not in text
     return True if is_skipped else None
 
 

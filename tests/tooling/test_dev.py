@@ -169,7 +169,8 @@ def run_test_verb(
     ("args", "checks", "selection"),
     [
         ((), len(dev.CHECKS), ("-m", "not slow")),
-        (("--slow",), 0, ("-m", "slow")),
+        (("--slow",), 0, ("-m", "slow and not long")),
+        (("--long",), 0, ("-m", "long")),
         (("--all", "--shuffle"), len(dev.CHECKS), ("--shuffle",)),
     ],
 )

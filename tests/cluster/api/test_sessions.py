@@ -54,6 +54,7 @@ def figures(nodes: Nodes) -> dict[str, float]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.root
 @pytest.mark.timeout(1_800)
 def test_expired_keys_are_removed_as_fast_as_new_ones_are_written(cluster: Cluster) -> None:

@@ -109,6 +109,7 @@ def test_replacing_one_value_evicts_no_other(two_of_three):
         assert len(cache.get("large")) == 150_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("value_bytes", "count", "ttl"), [(8, 12_000, None), (20_000, 600, 0.2)])
 def test_a_cache_in_a_small_memory_refuses_no_write(value_bytes, count, ttl):
     settings = "[limits]\nmemory_store_bytes = 2_000_000\n"

@@ -86,6 +86,7 @@ class Application:
             assert int(value.split()[0]) >= self._floors[key], key
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3 * SECONDS + 5 * WITHIN_S)
 @pytest.mark.parametrize("store", ["memory", "disk"][: scaled(1, soak=2)])
 def test_a_cache_outlasts_an_outage(store):

@@ -63,6 +63,7 @@ def stored(db):
     return dict(db.items()) | {(name, row.key): row.value for name, row in db.collection_rows()}
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3 * WITHIN_S)
 def test_sharded_consumers_equal_the_store_after_kills_a_join_and_a_leave():
     with (

@@ -143,6 +143,7 @@ def test_kit_finds_conditional_operations_linearizable_under_faults(conditional)
     assert verdict.ends["condition_failed"] > 0
 
 
+@pytest.mark.long
 def test_porcupine_finds_conditional_operations_linearizable_under_faults(program, conditional):
     results = porcupine.check(program, conditional.file)
 

@@ -162,6 +162,7 @@ def test_a_lost_write_is_found_and_shrunk_to_a_file_that_repeats_it(tmp_path, mo
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_conditional_calls_agree_with_the_model_through_faults_a_restore_and_rights(tmp_path):
     steps = parse_steps(
         """
@@ -250,6 +251,7 @@ def test_redis_commands_agree_with_the_model_over_tls_and_across_a_missed_flush(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_typed_keys_agree_with_the_model_through_a_kill_an_export_and_a_restore(tmp_path):
     adds = "\n".join(f"TypedAdd(keyspace='red', key={key!r}, count=300)" for key in TYPED_KEYS)
     steps = parse_steps(

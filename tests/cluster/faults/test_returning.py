@@ -44,6 +44,7 @@ Sample = tuple[float, float, float]
 # ---- many hints ----------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_all_hints_are_delivered_under_load_within_the_rate_limit() -> None:
     settings = "" if is_soak() else f"\n[limits]\nhint_rate = {_RATE}\n"

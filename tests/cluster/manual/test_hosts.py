@@ -156,6 +156,7 @@ def lines_of(heading: str) -> list[str]:
     return [re.sub(r"\s+#.*", "", line) for line in re.findall(r"^    (\S.*)$", section, re.M)]
 
 
+@pytest.mark.long
 def test_manuals_commands_set_up_a_secured_cluster_on_three_machines(machines):
     settings = re.search(r"```toml\n(.*?)```", PAGE, re.DOTALL)
     assert settings is not None

@@ -126,6 +126,7 @@ def cancel_and_resume(operator, change: str) -> None:
         assert db.plan("transfers --resume").copies == 0
 
 
+@pytest.mark.long
 def test_the_scaling_guide_from_top_to_bottom(operator):
     page = blocks("operate/scaling.md")
     operator.run(page.pop("Scaling: adding, removing and replacing nodes"))

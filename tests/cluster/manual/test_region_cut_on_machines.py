@@ -68,6 +68,7 @@ def is_cut(db):
     return all(statuses[one] and statuses[one].peers[other] == "down" for one, other in ACROSS)
 
 
+@pytest.mark.long
 def test_a_region_is_cut_off_misses_changes_and_returns(operator):
     operator.run("kvnode put cart:1 book --consistency each", flags=REMOTE)
     operator.run("kvnode certs --user ada\nkvnode certs --user bob")

@@ -57,6 +57,7 @@ def check(operator, **regions):
             assert db.get_many(DATA) == [*DATA.values()]
 
 
+@pytest.mark.long
 def test_a_node_is_added_replaced_removed_and_moved(operator):
     eu = {"n1": "eu", "n2": "eu"}
     prepare(operator, 4)
@@ -78,6 +79,7 @@ def test_a_node_is_added_replaced_removed_and_moved(operator):
     check(operator, **eu, n5="us")
 
 
+@pytest.mark.long
 def test_a_region_is_added_and_removed_and_lost_nodes_are_replaced(operator):
     eu = {"n1": "eu", "n2": "eu"}
     prepare(operator, 4)

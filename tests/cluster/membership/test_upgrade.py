@@ -164,6 +164,7 @@ def make_files(directory: Path) -> Path:
 *EARLIER, LATEST = RELEASES
 
 
+@pytest.mark.long
 def test_the_latest_release_is_upgraded_on_separate_machines(trees: Trees, tmp_path: Path) -> None:
     """The steps are those of docs/operate/upgrades.md, on a cluster without TLS."""
     release, old, files = RELEASES[LATEST], trees(LATEST), make_files(tmp_path / "files")
@@ -217,6 +218,7 @@ def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
     assert_no_node_crashed(nodes)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_an_upgraded_cluster_is_regrouped_grown_and_shrunk_with_a_node_killed_in_each_step(
     released: Released, trees: Trees

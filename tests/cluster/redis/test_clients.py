@@ -23,6 +23,7 @@ OVERLOAD = (
 """The errors of a request that timed out in a node, which a busy machine can cause at any time."""
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_python_libraries_lose_no_write_while_each_node_is_killed_in_turn(tmp_path):
     plan = scenario.Plan(down_s=0, callers=1, pause_ms=20, writes=5, timeout_s=60)

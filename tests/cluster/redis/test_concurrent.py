@@ -27,7 +27,10 @@ needs_redis = pytest.mark.skipif(
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600), needs_redis]
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    "scenario",
+    [x if x in ("three", "dead") else pytest.param(x, marks=pytest.mark.long) for x in SCENARIOS],
+)
 def test_concurrent_commands_get_results_that_redis_could_give(scenario, tmp_path):
     """The scenarios play consecutive parts of one sequence, so together they meet every subject."""
     # Each of four scenarios plays a quarter. The number is even, because "joining" halves it.

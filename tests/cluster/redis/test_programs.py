@@ -52,10 +52,12 @@ Worker.count(queue=queue)  # 1
         programs.run(programs.text("enqueue.py") + checks)
 
 
+@pytest.mark.long
 def test_celery_runs_each_chords_callback_once_with_a_worker_on_each_node(trio, tmp_path):
     check_celery_chords(trio.local.addresses, tmp_path, scaled(8, soak=200))
 
 
+@pytest.mark.long
 def test_rq_runs_each_dependent_job_once_with_a_worker_on_each_node(trio, tmp_path):
     check_rq_dependencies(trio.local.addresses, tmp_path, scaled(3, soak=100))
 

@@ -134,7 +134,8 @@ def test_commands_that_outgrow_the_memory_finish(cluster):
 
 
 @pytest.mark.parametrize(
-    ("names", "is_isolated"), [("n1 n2 n3", True), ("n1 n2 n3", False), ("n1 n2", False)]
+    ("names", "is_isolated"),
+    [("n1 n2 n3", True), pytest.param("n1 n2 n3", False, marks=pytest.mark.long), ("n1 n2", False)],
 )
 def test_hashes_are_evicted_whole(survivors, names, is_isolated):
     settings = {"max_bytes": 40_000 * SCALE, "evict": "lru", "isolate_commands": is_isolated}

@@ -139,6 +139,7 @@ def test_bench_and_its_worker_processes_can_use_a_secured_cluster(secured, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_chaos_run_passes_on_a_secured_cluster():
     with Cluster(3, is_secured=True) as cluster:
         outcome = asyncio.run(

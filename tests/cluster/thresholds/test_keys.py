@@ -74,6 +74,7 @@ def check_listings(rig: Rig, name: bytes, *, r: int) -> None:
     assert list(rig.db.collection(name).keys(reverse=True, r=r)) == sorted(room, reverse=True)
 
 
+@pytest.mark.long
 @EACH_RECOVERY
 def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node(
     tmp_path: Path, recovery: Recovery
@@ -109,6 +110,7 @@ def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node
         rig.stop_and_check_replicas()
 
 
+@pytest.mark.long
 def test_listings_merge_thousands_of_differences_with_a_stale_replica(tmp_path: Path) -> None:
     count = max(constants.PAGE_KEYS, constants.SLICE_KEYS) + 300
     # Anti-entropy does not repair a key before the grace period is over, so only reads do.
@@ -132,6 +134,7 @@ def test_listings_merge_thousands_of_differences_with_a_stale_replica(tmp_path: 
         rig.stop_and_check_replicas()
 
 
+@pytest.mark.long
 def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_changing(
     tmp_path: Path,
 ) -> None:
@@ -232,6 +235,7 @@ def test_writes_beyond_the_limits_of_hints_arrive_by_anti_entropy(tmp_path: Path
         rig.stop_and_check_replicas()
 
 
+@pytest.mark.long
 def test_hash_trees_are_reloaded_from_a_wrapped_ring_and_rebuilt_in_slices(tmp_path: Path) -> None:
     ring = 64
     lowered = {"kvnode.core.constants.TREE_RING": ring}

@@ -45,6 +45,7 @@ def test_large_values_expire_and_are_reaped_while_clients_are_served(
         until(is_reaped, what="reaping")
 
 
+@pytest.mark.long
 def test_conflicts_of_large_values_are_settled_while_clients_are_served(
     cluster: Callable[..., Nodes],
 ) -> None:

@@ -20,6 +20,7 @@ ADDS = {"HSET": PAIRS[::-1], "SADD": MEMBERS, "ZADD": PAIRS, "PFADD": MEMBERS, "
 REMOVALS = {"HSET": "HDEL", "SADD": "SREM", "ZADD": "ZREM"}
 
 
+@pytest.mark.long
 def test_deleted_expired_and_emptied_typed_keys_leave_no_record(tmp_path: Path) -> None:
     lowered = {"kvnode.core.constants.CRDT_TOMBSTONE_MS": 0}
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, lowered=lowered, limits=LIMITS) as rig:

@@ -85,6 +85,7 @@ def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: R
         assert list(rig.store(VICTIM).glob("*.blob"))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
 def test_a_backlog_larger_than_the_outbox_reaches_a_restarted_node(
@@ -110,6 +111,7 @@ def test_a_backlog_larger_than_the_outbox_reaches_a_restarted_node(
         check_chunks(rig)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_files_in_parts_imports_and_backups_reach_a_restarted_node(tmp_path: Path) -> None:
     chance = random.Random(3)

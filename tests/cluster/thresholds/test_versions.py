@@ -60,6 +60,7 @@ def logged_losers(rig: Rig) -> dict[bytes, set[bytes | None]]:
     return losers
 
 
+@pytest.mark.long
 @EACH_RECOVERY
 def test_records_with_the_most_siblings_reach_a_restarted_node(
     tmp_path: Path, recovery: Recovery
@@ -269,6 +270,7 @@ def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
         assert len(version.extension) // constants.WRITE_ID_BYTES == duplicates.CLIENTS_MAX
 
 
+@pytest.mark.long
 def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
     tmp_path: Path,
 ) -> None:

@@ -18,6 +18,7 @@ def test_typical_ignores_rounds_with_unusually_many_or_few_calls():
     assert calls.typical(rounds, 10) == {("n1", "a:f"): 2, ("client", "b:g"): 1}
 
 
+@pytest.mark.long
 def test_calls_are_counted_in_the_client_and_in_all_threads_of_every_node(capsys):
     assert calls.main(["--rounds", "1", "--by", "file"]) == 0
     printed = capsys.readouterr().out

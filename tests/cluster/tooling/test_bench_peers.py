@@ -29,6 +29,7 @@ _IS_LONG = ("cassandra",)
 """Stores that take half a minute to start, or minutes on a busy machine."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("system", NEEDS)
 def test_other_store_runs_every_operation_and_leaves_no_files_or_processes(
     system: str, tmp_path: Path

@@ -45,6 +45,7 @@ def test_short_benchmark_measures_every_workload_and_saves_the_results(
     assert list(tmp_path.iterdir()) == [kept]
 
 
+@pytest.mark.long
 def test_sigterm_leaves_neither_nodes_nor_folders_behind(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "bench", "run", "--workload", "put", "--in-flight", "1"]
     command += ["--keys", "50", "--seconds", "0.1", "--warm", "0.1", "--rounds", "1000"]

@@ -16,21 +16,21 @@ from tests.support.seeds import run_seed
 
 pytestmark = pytest.mark.slow
 
-IN_CI = 2
-"""The number of mutants that a CI run searches for."""
+SAMPLED = 2
+"""The number of mutants that a run outside the soak searches for."""
 ALL = "KVNODE_MUTANTS"
 """The variable that `python -m tests.soak mutants` sets to search for all mutants."""
 
 
 def chosen() -> list[str]:
     """Return the mutants to look for in this run."""
-    return SEEDED if os.environ.get(ALL) else sample(SEEDED, IN_CI, run_seed())
+    return SEEDED if os.environ.get(ALL) else sample(SEEDED, SAMPLED, run_seed())
 
 
 def seeds_for(names: tuple[str, ...]) -> list[int]:
     """Return all seeds to try.
 
-    For a sample, the seeds that last found its mutants come first, so that CI stays fast.
+    For a sample, the seeds that last found its mutants come first, so that the test stays fast.
     """
     every = range(1, SEEDS + 1)
     first = [] if len(names) == len(SEEDED) else sorted({MUTANTS[name].seed for name in names})
@@ -44,6 +44,7 @@ def hunts(names: tuple[str, ...]) -> dict[str, Hunt]:
     return {found.name: found for found in hunt_all(bugs, seeds_for(names))}
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("name", chosen())
 def test_the_mutant_is_found(name: str) -> None:

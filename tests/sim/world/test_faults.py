@@ -241,6 +241,7 @@ def begin_duplicate(faults: Faults) -> None:
     assert faults.begin(Fault(id="f0", at_us=0, kind="duplicate", args=args, for_us=1_000_000))
 
 
+@pytest.mark.long
 def test_copied_node_that_keeps_running_alongside_its_original_is_a_violation(seed: int) -> None:
     with planted(MUTANTS["a copied data directory accepted"]):
         cluster, _, faults = world_of(seed)
