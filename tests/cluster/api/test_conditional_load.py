@@ -290,6 +290,7 @@ def test_released_locks_leave_nothing_behind(nodes, space):
         soak_bound(f"growth of {what} on {name}", growth, at_most=most)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [QUICK_PURGING], ids=["quick"])
 def test_busy_lock_delays_neither_purging_nor_a_wiped_replica(nodes, db, space):
     # All entries of a collection are in one partition. The sequence always has a round in flight.

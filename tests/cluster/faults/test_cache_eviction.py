@@ -69,6 +69,7 @@ def write(nodes, writer, step, latest, has_begun):
             has_begun.set()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(5 * WITHIN_S)
 def test_clients_write_ten_times_the_limit_while_a_node_is_killed_and_restarted(nodes, db):
     db.create_keyspace("pages", max_bytes=LIMIT, evict="lru")

@@ -185,6 +185,7 @@ def reach(ids: Sequence[str], shape: str) -> Reached:
 # ---- a link that is cut in one direction ---------------------------------------------------------
 
 
+@pytest.mark.long
 def test_one_way_cut_is_detected_at_both_ends_without_flapping_or_failed_requests() -> None:
     seconds = lasting(6, soak_s=150)
     load = Load(

@@ -55,6 +55,7 @@ def counted(printed: str, verb: str) -> int:
     return int(found[1].replace(",", ""))
 
 
+@pytest.mark.long
 def test_a_library_loads_and_verifies_while_nodes_die_in_turn(
     cluster: Callable[..., Nodes], library: Path
 ) -> None:

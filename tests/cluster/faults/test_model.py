@@ -57,6 +57,7 @@ def test_the_quick_seed_uses_every_step_and_needs_anti_entropy():
     assert needs_anti_entropy(steps)
 
 
+@pytest.mark.slow
 def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
     runner = Runner(shrink_s=60)
     steps = runner.steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)

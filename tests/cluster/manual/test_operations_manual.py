@@ -39,6 +39,7 @@ def test_the_data_commands_of_the_cli_guide(operator):
         db.put("user:1", DATA["user:1"])
 
 
+@pytest.mark.long
 def test_the_benchmark_commands_of_the_cli_guide(operator):
     """The later flags override those of the guide, so that each run is short and light."""
     light = "--keys 20 --in-flight 4 --warm 0.1 --seconds 0.1"

@@ -160,6 +160,7 @@ def probe(cluster: Cluster) -> None:
         page.close()
 
 
+@pytest.mark.long
 def test_500_misbehaving_connections_stay_within_bounds_and_do_not_disturb_clients(cluster):
     node, web = targets(cluster)
     on_both = (raw.stay_silent, raw.leave_handshake_unfinished, raw.send_after_bad_record)

@@ -184,6 +184,7 @@ KINDS = (StateRequest, StateResponse, LogLosers, LoggedResponse, Prune, PrunedRe
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("keeps", [True, False], ids=["torn log", "lost log"])
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)

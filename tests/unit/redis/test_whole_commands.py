@@ -37,6 +37,7 @@ from tests.unit.runtime.builders import ALONE, turns
 
 VALUE_BYTES, LIMIT, TTL_MS = 4_096, 1 << 30, 20_000
 LARGE = "x" * (10 * VALUE_BYTES)
+LONG = (pytest.mark.slow, pytest.mark.long)
 
 
 def spread(pattern, size=130):
@@ -275,7 +276,7 @@ class FullDisk:
 
 
 @for_cases(*COMMANDS, *TRANSACTIONS)
-@pytest.mark.parametrize("kind", [FullKeyspace, FullDisk])
+@pytest.mark.parametrize("kind", [pytest.param(FullKeyspace, marks=LONG), FullDisk])
 async def test_space_runs_out(case, kind, monkeypatch):
     async with site_with(**kind.settings) as site:
         space = kind(site, monkeypatch)
@@ -388,7 +389,9 @@ async def evictor_rests(site):
 
 
 @for_cases(*COMMANDS, *TRANSACTIONS, *READS)
-@pytest.mark.parametrize("is_isolated", [True, False], ids=["isolated", "not isolated"])
+@pytest.mark.parametrize(
+    "is_isolated", [True, pytest.param(False, marks=LONG)], ids=["isolated", "not isolated"]
+)
 async def test_evictor_runs(case, is_isolated, monkeypatch):
     monkeypatch.setattr("kvnode.core.jobs.eviction.evictor.WARM_UP_US", 0)
     async with site_with(max_bytes=LIMIT, evict=Evict.LRU, isolate_commands=is_isolated) as site:
