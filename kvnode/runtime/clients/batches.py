@@ -7,8 +7,8 @@ Invariants:
 
 The core soon gives up a read or write that depends on suspected nodes, so that a client can try
 another coordinator. The executor's callers have no other, and many cannot repeat a write of unknown
-outcome. Such an operation is therefore submitted again, a write with the same id, until those nodes
-respond or are down, or its deadline has passed.
+outcome. Such an operation is therefore submitted again until those nodes respond or are down, or
+its deadline has passed. A repeated write keeps its id.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class PendingBatch:
                 self._given_up[op.id] = result
                 repeats.append(op)
             elif result.outcome is Outcome.NOT_APPLIED or _is_read_timeout(op, result):
-                # An earlier attempt may have been applied, and its failure names the cause.
+                # An earlier failure says more: that a write may be applied, or why a read waited.
                 final.append(self._given_up.get(op.id, result))
             else:
                 final.append(result)
