@@ -148,12 +148,15 @@ def test_space_of_values_replaced_by_smaller_ones_is_reclaimed_when_idle(tmp_pat
 
 
 @pytest.mark.root
-def test_deleting_half_of_the_records_frees_half_of_the_space(tmp_path: Path) -> None:
+def test_deleting_half_of_the_records_leaves_half_of_the_disk_free(tmp_path: Path) -> None:
     """Every blob file still has live records, and there is no space to rewrite all of them at
     once.
+
+    Collection may stop when a quarter of the files is garbage. The remaining 23 MiB of records
+    then take less than 31 MiB.
     """
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
-        names = _fill(store, disk, 200_000)
+        names = _fill(store, disk, 200_000, leave=18 * _MIB)
         store.write_blocking([(Family.RECORDS, name, None) for name in names[::2]])
 
         def is_half_free() -> bool:
@@ -170,14 +173,21 @@ def _store_on(disk: Path) -> RocksStore:
     return RocksStore(disk / "store", tuning=Tuning().fit(disk_bytes(disk)))
 
 
-def _fill(store: RocksStore, disk: Path, length: int) -> list[bytes]:
-    """Write records until a quarter of the disk is free, and return their keys."""
+def _fill(store: RocksStore, disk: Path, length: int, *, leave: int = 16 * _MIB) -> list[bytes]:
+    """Write records until only `leave` bytes of the disk are free, and return their keys."""
     names: list[bytes] = []
-    while free_bytes(disk) > 16 << 20:
+    while free_bytes(disk) > leave:
         some = [b"%08d" % number for number in range(len(names), len(names) + 200_000 // length)]
         store.write_blocking([(Family.RECORDS, name, os.urandom(length)) for name in some])
         names += some
+        # Records take their space twice while they are being flushed or compacted.
+        wait_until(partial(_is_idle, store))
     return names
+
+
+def _is_idle(store: RocksStore) -> bool:
+    work = ("num-immutable-mem-table", "num-running-flushes", "num-running-compactions")
+    return not any(store.int_property(Family.RECORDS, name) for name in work)
 
 
 def _is_empty_after_tidying(store: RocksStore, disk: Path) -> bool:
