@@ -195,7 +195,6 @@ def short_turns(monkeypatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.usefixtures("short_turns")
 @pytest.mark.parametrize("group", sorted({each.group for each in all_commands()}))
 def test_no_command_exceeds_the_bounds_on_work_and_memory(group, monkeypatch) -> None:
