@@ -2,8 +2,9 @@
 
 Only one node's disk is damaged at a time. Another may be damaged only when the first is intact
 again and its data is fully replicated. That is decided per partition: at some instant since the
-damage, all replicas were up, proven and equal, and no hint was pending. Until then an acknowledged
-write may exist on only one other disk.
+damage, all replicas were up, proven and equal, no keyspace was left with a single one of several
+replicas, and no hint was pending. Until then an acknowledged write may exist on only one other
+disk.
 
 As a result, damage alone never loses an acknowledged write unless the plan is unsafe. This does not
 hold for w = 1, so a plan either uses w >= 2 or is marked unsafe. Power loss is not limited here,
@@ -59,7 +60,7 @@ class Atlas:
         """Check which partitions have been repaired since the last call. Call this periodically."""
         if self.damaged is None or not self._is_quiet() or not self._is_whole(self.damaged):
             return
-        self._behind = {each for each in self._behind if not self._is_equal(Partition(each))}
+        self._behind = {each for each in self._behind if not self._is_repaired(Partition(each))}
         if not self._behind:
             self.damaged = None
 
@@ -81,8 +82,13 @@ class Atlas:
         garbled = self._garbled.get(node, ())
         return all(disk.multi_get(family, [key]) != [value] for (family, key), value in garbled)
 
-    def _is_equal(self, partition: Partition) -> bool:
+    def _is_repaired(self, partition: Partition) -> bool:
         topology = self._world.topology
+        if any(
+            len(topology.current_replicas(partition, each.n)) < min(each.n, 2)
+            for each in topology.keyspaces
+        ):
+            return False
         row = topology.current_replicas(partition, topology.replicas)
         incarnations = [self._world.hosts[number].incarnation for number in row]
         is_proven = all(

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
-from kvnode.core.ring.membership import AddNode
+from kvnode.core.ring.membership import AddNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs.planted import planted
 from tests.sim.bugs.registry import MUTANTS
@@ -183,6 +183,28 @@ def test_second_disk_is_not_damaged_until_the_first_is_repaired(seed: int) -> No
     assert wipe("f2", b)
     cluster.run(60_000_000)
     assert clients[1].get(KEY, r=3).value == b"v"
+
+
+def test_disk_is_not_damaged_while_it_has_the_only_copy_after_a_loss(seed: int) -> None:
+    """The remaining replicas are equal, although the third has no keyspace with n = 2."""
+    keyspaces = [Keyspace(name="default", n=2, r=1, w=2), Keyspace(name="wide")]
+    cluster = Cluster(seed, nodes=3, keyspaces=keyspaces)
+    client = Client(cluster, 0)
+    cluster.run(1_000_000)
+    faults = Faults(cluster, [client], seed=seed, is_unsafe=False)
+    assert client.put(KEY, b"v").outcome == OK
+    a, b = cluster.owners(NAME)
+    pause = SteerTransfers(TransferAction.PAUSE)
+    faults.operator.request_change(random.Random(seed), pause)
+    assert cluster.run(10_000_000, until=lambda: cluster.topology.is_paused)
+    loss = {"what": "lose", "node": a, "is_replaced": False}
+    assert faults.begin(Fault(id="f0", at_us=0, kind="move", args=loss))
+    cluster.run(20_000_000)
+    assert cluster.owners(NAME) == (b,)
+    assert not faults.atlas.may_damage(b)
+    faults.operator.resume()
+    assert cluster.run(120_000_000, until=lambda: faults.atlas.may_damage(b))
+    assert len(cluster.owners(NAME)) == 2
 
 
 def test_atlas_notices_damage_that_a_restored_image_brings_back(seed: int) -> None:
