@@ -3432,6 +3432,7 @@ class Convergence(_message.Message):
     N_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
     EXCHANGES_FIELD_NUMBER: _builtins.int
+    UNDER_REPLICATED_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     epoch: _builtins.int
     exchanges: _builtins.int
@@ -3460,6 +3461,10 @@ class Convergence(_message.Message):
     def root(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Replicas with equal roots hold equal records."""
 
+    @_builtins.property
+    def under_replicated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partitions that lack a replica that rebalancing has yet to create."""
+
     def __init__(
         self,
         *,
@@ -3472,10 +3477,11 @@ class Convergence(_message.Message):
         n: _abc.Iterable[_builtins.int] | None = ...,
         root: _abc.Iterable[_builtins.int] | None = ...,
         exchanges: _builtins.int = ...,
+        under_replicated: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "exchanges", b"exchanges", "hints", b"hints", "n", b"n", "node", b"node", "partition", b"partition", "root", b"root", "unknown", b"unknown", "unproven", b"unproven"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "exchanges", b"exchanges", "hints", b"hints", "n", b"n", "node", b"node", "partition", b"partition", "root", b"root", "under_replicated", b"under_replicated", "unknown", b"unknown", "unproven", b"unproven"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

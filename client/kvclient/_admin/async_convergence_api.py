@@ -57,7 +57,8 @@ class AsyncConvergenceApi:
     ) -> None:
         """Wait until no hints are pending, every replica has caught up, and all replicas are equal.
 
-        While clients keep writing, there may never be such a moment.
+        While clients keep writing, there may never be such a moment. The call also waits for
+        rebalancing to create missing replicas.
 
         Args:
             timeout: The maximum number of seconds to wait.

@@ -1,8 +1,8 @@
 """Combines the nodes' reports into one report on whether the replicas have converged.
 
 A cluster has converged only if every member responded, no hint is pending, no partition is unproven
-(possibly missing acknowledged writes), and the replicas of each partition have the same Merkle
-root. The report names everything that is outstanding, and where.
+(possibly missing acknowledged writes) or waits for an additional replica, and the replicas of each
+partition have the same Merkle root. The report names everything that is outstanding, and where.
 
 Nodes respond at slightly different times, so while clients write, a difference may only be a write
 in flight.
@@ -74,6 +74,8 @@ class Convergence:
         rebuilding: For each node, the partitions whose Merkle trees are being rebuilt and cannot be
             compared yet.
         epochs: Each node's topology epoch, if any differs from the client's.
+        under_replicated: The partitions that lack a replica that rebalancing has yet to create, for
+            example on a node that was added after another was lost.
     """
 
     silent: tuple[str, ...] = ()
@@ -82,6 +84,7 @@ class Convergence:
     unproven: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     rebuilding: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     epochs: Mapping[str, int] = field(default_factory=dict)
+    under_replicated: tuple[int, ...] = ()
 
     @property
     def is_reached(self) -> bool:
@@ -114,6 +117,11 @@ class Convergence:
             yield f"{node} is still catching up on missed writes in {_count(partitions)}"
         for node, partitions in self.rebuilding.items():
             yield f"{node} is rebuilding the Merkle trees of {_count(partitions)}"
+        if self.under_replicated:
+            yield (
+                f"rebalancing has yet to create missing replicas of {_count(self.under_replicated)}"
+                ": see `kvnode transfers`"
+            )
 
 
 def ledger_of(message: pb.HintLedger) -> HintLedger:
@@ -144,6 +152,7 @@ def outstanding(topology: Topology, answers: Mapping[str, pb.Convergence | None]
         unproven={node: tuple(a.unproven) for node, a in responses.items() if a.unproven},
         rebuilding={node: tuple(a.unknown) for node, a in responses.items() if a.unknown},
         epochs=epochs if {*epochs.values()} - {topology.epoch} else {},
+        under_replicated=tuple(sorted({p for a in responses.values() for p in a.under_replicated})),
     )
 
 

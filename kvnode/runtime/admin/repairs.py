@@ -87,6 +87,7 @@ class RepairCalls:
             unproven=convergence.unproven,
             unknown=convergence.unknown,
             exchanges=convergence.in_flight,
+            under_replicated=topology.awaiting_replicas(),
         )
         trees, number = background.holdings.trees, self._node.number
         for n in sorted({keyspace.copies for keyspace in topology.keyspaces}):

@@ -66,6 +66,31 @@ def test_permanently_lost_node_is_replaced(cluster: Callable[..., Nodes]) -> Non
         assert db.transfers().is_over
 
 
+def test_cluster_has_not_converged_until_a_new_node_has_the_missing_replicas(
+    cluster: Callable[..., Nodes],
+) -> None:
+    """An operator relies on convergence before taking the next disk out."""
+    nodes = cluster(settings=NO_SUSPICION)
+    with grown(nodes), nodes.client("n1") as db:
+        db.put_many(dict.fromkeys(KEYS, b"v"), w=3)
+        nodes.kill("n3")
+        status, printed = nodes.run("remove", "n3", "--lost", "--yes")
+        assert status == 0, printed
+        db.wait_converged()  # No node can take the third replicas yet.
+        db.change("transfers --pause")
+        status, printed = nodes.run("add", "--yes", "--detach")
+        assert status == 0, printed
+        until(lambda: not db.convergence().silent, what="the new node's response")
+        with pytest.raises(kvclient.Timeout):
+            db.wait_converged(2)
+        assert len(db.convergence().under_replicated) == db.topology.partitions
+        db.change("transfers --resume")
+        db.wait_converged()
+        nodes.kill("n1")
+        nodes.kill("n2")
+        assert db.get_many(KEYS, r=1) == [b"v"] * len(KEYS)
+
+
 def test_node_started_with_join_replaces_a_member(
     cluster: Callable[..., Nodes], tmp_path: Path
 ) -> None:

@@ -110,6 +110,12 @@ def test_unproven_or_rebuilding_partitions_prevent_convergence(
     assert str(found) == text
 
 
+def test_equal_replicas_have_not_converged_while_another_is_yet_to_be_created() -> None:
+    reports = {node: response(node, (0, 3, 10), (1, 3, 11), under_replicated=[1]) for node in NODES}
+    found = outstanding(topology(), reports)
+    assert (found.is_reached, found.under_replicated) == (False, (1,))
+
+
 def test_a_tree_that_is_being_rebuilt_is_not_compared() -> None:
     found = outstanding(topology(), equal_responses(n2=response("n2", (0, 3, 10), unknown=[1])))
     assert found.differing == ()
