@@ -3463,7 +3463,7 @@ class Convergence(_message.Message):
 
     @_builtins.property
     def under_replicated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The partitions that lack a replica that rebalancing has yet to create."""
+        """The partitions with fewer replicas than the members could hold."""
 
     def __init__(
         self,

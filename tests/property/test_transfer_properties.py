@@ -13,7 +13,8 @@ Invariants:
 - A node that gains a keyspace which has another replica begins a new term.
 - A stage ends only once its condition holds, and the replicas that serve reads change in no other
   way.
-- Once failures stop, rebalancing ends with a placement that resuming does not change.
+- Once failures stop, rebalancing ends with a placement that resuming does not change, and in which
+  every keyspace has as many replicas as the members can hold.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from kvnode.core.ring.changes import (
 )
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology, TransferStage
+from kvnode.core.ring.vacancies import under_replicated
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
@@ -265,6 +267,7 @@ class History:
         assert [{*row} - {0} for row in rows] == [{*row} - {0} for row in again]
         is_short = len(owning) < self.topology.replicas  # Then a lost node's position stays empty.
         assert is_short or not any(0 in row for row in rows)
+        assert under_replicated(self.topology) == []
 
 
 @pytest.mark.parametrize("part", range(8))

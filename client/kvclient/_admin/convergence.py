@@ -1,8 +1,9 @@
 """Combines the nodes' reports into one report on whether the replicas have converged.
 
 A cluster has converged only if every member responded, no hint is pending, no partition is unproven
-(possibly missing acknowledged writes) or waits for an additional replica, and the replicas of each
-partition have the same Merkle root. The report names everything that is outstanding, and where.
+(possibly missing acknowledged writes) or lacks a replica that a member could hold, and the
+replicas of each partition have the same Merkle root. The report names everything that is
+outstanding, and where.
 
 Nodes respond at slightly different times, so while clients write, a difference may only be a write
 in flight.
@@ -74,8 +75,8 @@ class Convergence:
         rebuilding: For each node, the partitions whose Merkle trees are being rebuilt and cannot be
             compared yet.
         epochs: Each node's topology epoch, if any differs from the client's.
-        under_replicated: The partitions that lack a replica that rebalancing has yet to create, for
-            example on a node that was added after another was lost.
+        under_replicated: The partitions with fewer replicas than the members could hold. After a
+            node was lost, they remain until rebalancing has created the replicas.
     """
 
     silent: tuple[str, ...] = ()
@@ -119,8 +120,8 @@ class Convergence:
             yield f"{node} is rebuilding the Merkle trees of {_count(partitions)}"
         if self.under_replicated:
             yield (
-                f"rebalancing has yet to create missing replicas of {_count(self.under_replicated)}"
-                ": see `kvnode transfers`"
+                f"replicas of {_count(self.under_replicated)} are missing until rebalancing "
+                "creates them: if it was paused or cancelled, run `kvnode transfers --resume`"
             )
 
 

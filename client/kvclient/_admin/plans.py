@@ -168,7 +168,8 @@ async def transfers(cluster: ClusterConnection, timeout_s: float, *, epoch: int 
     cluster.on_topology(known[node])
     found = transfers_of(known[node])
     address = next((each.address for each in known[node].members if each.id == node), None)
-    if found.is_over or address is None:
+    # A cancelled rebalancing is over, but may have left positions vacant (0) that nodes could fill.
+    if (found.is_over and all(known[node].walk)) or address is None:
         return found
     left_s = max(LEAST_S, deadline - asyncio.get_running_loop().time())
     planned = pb.ChangeTopologyRequest(cluster_id=cluster.cluster_id)

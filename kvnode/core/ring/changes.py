@@ -299,7 +299,25 @@ def _altered(
         check_regions_joined(topology, f"change the level of keyspace {keyspace.name}")
         now = altered(now, _target_settings(topology, now, numbers), epoch)
     kept = (now if each is keyspace else each for each in topology.keyspaces)
-    return with_keyspaces(with_vacancies_last(topology) if numbers else topology, kept)
+    closed = with_vacancies_last(topology) if numbers else topology
+    if now.other is not None and keyspace.other is None:
+        _check_replicas_remain(closed, keyspace, now.other.n)
+    return with_keyspaces(closed, kept)
+
+
+def _check_replicas_remain(topology: Topology, keyspace: Keyspace, n: int) -> None:
+    """Check that a lower n removes no replica while it keeps a vacant position.
+
+    Raises:
+        InvalidChange: A partition would be left with fewer replicas than it needs and has now.
+    """
+    for partition in range(topology.partitions):
+        held = len(topology.current_replicas(partition, keyspace.n))
+        if len(topology.current_replicas(partition, n)) < min(held, n):
+            raise InvalidChange(
+                f"keyspace {keyspace.name} would keep fewer than {n} replicas of some partitions, "
+                "because a lost node's replicas are missing: run `kvnode transfers --resume` first"
+            )
 
 
 def _target_settings(

@@ -10,10 +10,12 @@ If there is no spare node, the owners trade positions in one transfer. An owner 
 *promoted*: it is a pending replica of the keyspaces that it gains, and keeps serving the others.
 It catches up with every other owner (kvnode.core.ring.keyspaces.comparisons), because one that
 moves down deletes its copy afterwards. A trade therefore waits while any owner is down, which a
-detour does not.
+detour does not. If there are too few nodes to fill a list, the owners behind a vacant position are
+promoted in the same way, so that keyspaces with a smaller n regain their replicas.
 
 Invariants:
-- No transfer vacates a position. Except in a trade, every owner that stays keeps its keyspaces.
+- No transfer leaves a keyspace with fewer replicas. Except in a trade, every owner that stays keeps
+  its keyspaces.
 - Each transfer but the last fills a position permanently or removes a misplaced owner,
   so every route ends.
 
@@ -29,6 +31,7 @@ from typing import NamedTuple
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, PreferenceList
+from kvnode.core.ring.vacancies import vacancies_last
 
 
 class Leg(NamedTuple):
@@ -57,6 +60,11 @@ class Router:
         lists = self._lists
         read, goal = lists.read[partition], lists.goals[partition]
         direct = lists.ordered(goal, read)
+        if lists.keeps_positions and VACANT in goal and goal == vacancies_last(goal):
+            # A transfer either changes the owners or reorders them, so new owners come first.
+            closed = vacancies_last(direct)
+            owners = closed if direct == read else direct
+            return Leg(owners, is_last=owners == closed)
         if not lists.keeps_positions or VACANT in goal or not self._racks_lost(goal, direct):
             return Leg(direct, is_last=True)
         if VACANT in read:

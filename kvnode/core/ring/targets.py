@@ -8,8 +8,8 @@ Other nodes take a lost member's positions immediately. They enter the list that
 unproven until they have caught up, like a member whose disk was wiped.
 
 The targets are the result of `place`. If keyspaces have different n, an owner that stays keeps its
-position, unless a prefix of the list would then span too few racks. A partition reaches such a
-target in several transfers (kvnode.core.ring.routes).
+position, unless a prefix of the list would then span too few racks or contain a vacancy. A
+partition reaches such a target in several transfers (kvnode.core.ring.routes).
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from kvnode.core.ring.types import (
     Transfer,
     TransferStage,
 )
+from kvnode.core.ring.vacancies import vacancies_last
 from kvproto.formatting import listed
 
 Place = tuple[int, int]
@@ -167,7 +168,9 @@ def _set_targets(
         if goal[0] == VACANT:
             text = "too few nodes would remain for the keyspaces with a smaller n than others"
             raise InvalidChange(f"{text}: add a node first")
-        if lists.keeps_positions and VACANT not in goal:
+        if lists.keeps_positions and VACANT in goal:
+            goal = vacancies_last(goal) if may_reorder else goal
+        elif lists.keeps_positions:
             spread = with_racks_first(goal, end, rack_of)
             if may_reorder or {*goal} != {*end} or lists.is_same(spread, end):
                 goal = spread

@@ -309,19 +309,6 @@ class Topology:
             lists[partition] = owners
         return lists
 
-    def awaiting_replicas(self) -> list[int]:
-        """Return the partitions in which a keyspace has fewer replicas now than it will have once
-        all planned moves have finished.
-        """
-        sizes = sorted({keyspace.copies for keyspace in self.keyspaces})
-        return [
-            partition
-            for partition, target in enumerate(self.target_lists())
-            if any(
-                len(self.current_replicas(partition, n)) < len(_present(target[:n])) for n in sizes
-            )
-        ]
-
     def pending_replicas(self, partition: int) -> PreferenceList:
         """Return a moving partition's pending replicas, which must catch up before its transfer can
         advance to the next stage.

@@ -18,6 +18,7 @@ from kvnode.core.keys import Partition, StorageKey, is_part
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.ring.rights import Role
+from kvnode.core.ring.vacancies import under_replicated
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER
@@ -87,7 +88,7 @@ class RepairCalls:
             unproven=convergence.unproven,
             unknown=convergence.unknown,
             exchanges=convergence.in_flight,
-            under_replicated=topology.awaiting_replicas(),
+            under_replicated=under_replicated(topology),
         )
         trees, number = background.holdings.trees, self._node.number
         for n in sorted({keyspace.copies for keyspace in topology.keyspaces}):

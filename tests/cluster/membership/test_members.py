@@ -83,12 +83,37 @@ def test_cluster_has_not_converged_until_a_new_node_has_the_missing_replicas(
         until(lambda: not db.convergence().silent, what="the new node's response")
         with pytest.raises(kvclient.Timeout):
             db.wait_converged(2)
+        db.change("transfers --cancel")
         assert len(db.convergence().under_replicated) == db.topology.partitions
+        assert "transfers --resume" in nodes.run("transfers")[1]
         db.change("transfers --resume")
         db.wait_converged()
         nodes.kill("n1")
         nodes.kill("n2")
         assert db.get_many(KEYS, r=1) == [b"v"] * len(KEYS)
+
+
+@pytest.mark.parametrize("lowers_n", [False, True])
+def test_keyspaces_with_different_n_have_two_copies_on_the_two_nodes_left_after_a_loss(
+    cluster: Callable[..., Nodes], lowers_n: bool
+) -> None:
+    nodes = cluster(settings=NO_SUSPICION)
+    with nodes.client("n2") as db:
+        db.create_keyspace("two", n=2)
+        keyspaces = [db, db.keyspace("two")]
+        for keyspace in keyspaces:
+            keyspace.put_many(dict.fromkeys(KEYS, b"v"))
+        nodes.kill("n3")
+        status, printed = nodes.run("remove", "n3", "--lost", "--yes")
+        assert status == 0, printed
+        keyspaces[1].put_many(dict.fromkeys(KEYS, b"v"), w=2)
+        if lowers_n:
+            status, printed = nodes.run("keyspace", "alter", "default", "--n", "2", "--yes")
+            assert status == 0, printed
+        db.wait_converged()
+        nodes.kill("n1")
+        for keyspace in keyspaces:
+            assert keyspace.get_many(KEYS, r=1) == [b"v"] * len(KEYS)
 
 
 def test_node_started_with_join_replaces_a_member(

@@ -1,13 +1,21 @@
-"""Owners change their positions after a change of racks, and no acknowledged write is lost."""
+"""Owners change their positions after a change of racks or a loss, and no write is lost."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvnode.core.ring.changes import DropKeyspace, SetNode, SteerTransfers, TransferAction
+from kvnode.core.ring.changes import (
+    AddNode,
+    DropKeyspace,
+    RemoveNode,
+    SetNode,
+    SteerTransfers,
+    TransferAction,
+)
 from kvnode.core.ring.keyspaces.comparisons import Comparisons
 from kvnode.core.ring.layout_report import crowded_racks
 from kvnode.core.ring.types import Keyspace
+from kvnode.core.ring.vacancies import under_replicated
 from tests.sim.checks.healing import end_well
 from tests.sim.checks.history import OK
 from tests.sim.checks.story import Broken
@@ -97,3 +105,59 @@ def test_running_trade_finishes_during_a_pause():
     until(cluster, lambda: cluster.topology.is_paused)
     assert cluster.topology.transfers
     finish(cluster, TWO, THREE)
+
+
+def closing_gaps():
+    """Return two of three nodes, of which one is being promoted to the lost node's position."""
+    cluster = Cluster(1, nodes=3, keyspaces=(TWO, THREE))
+    cluster.run(100_000)
+    write(cluster, b"old", TWO, THREE)
+    cluster.hosts[3].down()
+    cluster.watch.on_gone(3)
+    cluster.run(5_000_000)
+    cluster.change(1, b"lost", RemoveNode("n3", lost=True))
+    until(cluster, lambda: any(map(cluster.topology.promoted, range(cluster.topology.partitions))))
+    return cluster
+
+
+def finish_with_two_copies(cluster, *keyspaces):
+    until(cluster, lambda: not (cluster.topology.transfers or cluster.topology.goals))
+    assert under_replicated(cluster.topology) == []
+    assert all(map(cluster.is_equal, range(cluster.topology.partitions)))
+    client = Client(cluster, cluster.now_us)
+    assert {client.get(key, r=2).value for key in KEYS} == {b"old"}
+    write(cluster, b"new", *keyspaces)
+    if len(cluster.topology.members) < cluster.topology.replicas:
+        add_node(cluster)  # The final checks read from all n replicas.
+    finish(cluster, *keyspaces)
+
+
+def add_node(cluster):
+    (new,) = cluster.add_strangers(1)
+    cluster.change(1, b"add", AddNode(f"n{new.number}", f"sim:{new.number}"))
+    until(cluster, lambda: len(cluster.topology.members) == 3)
+
+
+def test_owner_behind_a_vacancy_receives_the_data_of_the_smaller_keyspace():
+    finish_with_two_copies(closing_gaps(), TWO, THREE)
+
+
+@pytest.mark.parametrize("node", [1, 2])
+def test_gap_is_closed_after_an_owner_has_restarted(node):
+    cluster = closing_gaps()
+    cluster.hosts[node].kill()
+    cluster.run(10_000_000)
+    cluster.hosts[node].start()
+    finish_with_two_copies(cluster, TWO, THREE)
+
+
+def test_closing_a_gap_loses_nothing_if_the_larger_keyspace_is_dropped():
+    cluster = closing_gaps()
+    cluster.change(1, b"drop", DropKeyspace(THREE.name))
+    finish_with_two_copies(cluster, TWO)
+
+
+def test_closing_a_gap_loses_nothing_if_a_node_joins_meanwhile():
+    cluster = closing_gaps()
+    add_node(cluster)
+    finish_with_two_copies(cluster, TWO, THREE)

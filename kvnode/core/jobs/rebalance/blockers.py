@@ -13,10 +13,11 @@ from kvnode.core.jobs.rebalance.steps import BlockReason, TransferBlocker, openi
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
-from kvnode.core.ring.region_layout import changing_region, placed_regions
+from kvnode.core.ring.region_layout import changing_region
 from kvnode.core.ring.regions.stages import absent_members
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT, Keyspace, TransferStage
+from kvnode.core.ring.types import Keyspace, TransferStage
+from kvnode.core.ring.vacancies import under_replicated
 from kvproto.formatting import count, listed, size
 
 _REVIVE = "start it or fix the fault that `kvnode status` shows"
@@ -35,7 +36,7 @@ def waiting(topology: Topology, view: ClusterView) -> tuple[str, ...]:
     lines += _old_owners(topology, view)
     lines += _members(topology, view)
     if not (topology.transfers or topology.goals or topology.altering):
-        lines += [*_unmade(topology)] or _narrow(topology)
+        lines += _unmade(topology)
     return tuple(lines)
 
 
@@ -49,12 +50,6 @@ def _region(topology: Topology, view: ClusterView) -> Iterator[str]:
     for member in absent_members(topology, view):
         ways = f"{_REVIVE}, or run `kvnode transfers --cancel`"
         yield f"{member.id} is unreachable, which blocks {what}: {ways}"
-
-
-def _possible_replicas(topology: Topology) -> int:
-    """Return the number of a partition's positions for which there are nodes."""
-    owners = Counter(member.region for member in topology.members if member.owns)
-    return sum(min(owners[name], replicas) for name, replicas, _ in placed_regions(topology))
 
 
 def _altering(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Iterator[str]:
@@ -133,32 +128,9 @@ def _old_owners(topology: Topology, view: ClusterView) -> Iterator[str]:
 
 def _unmade(topology: Topology) -> Iterator[str]:
     """Yield a line if a cancelled transfer has left partitions with too few replicas."""
-    could = _possible_replicas(topology)
-    rows = topology.owner_numbers
-    if lacking := sum(sum(each != VACANT for each in row) < could for row in rows):
-        what = count(lacking, "partition")
-        yield (
-            f"{what} with fewer than {could} replicas: run `kvnode transfers --resume` to create "
-            "them"
-        )
-
-
-def _narrow(topology: Topology) -> Iterator[str]:
-    """Yield a message for each keyspace that has too few replicas although there are enough nodes.
-
-    This happens because a node further down a preference list never moves up into a lost node's
-    position. Only a newly added node can take that position.
-    """
-    owners = _possible_replicas(topology)
-    for keyspace in topology.keyspaces:
-        could = min(owners, keyspace.n)
-        rows = (topology.current_replicas(each, keyspace.n) for each in range(topology.partitions))
-        if lacking := sum(len(row) < could for row in rows):
-            what = f"{count(lacking, 'partition')} of keyspace {keyspace.name}"
-            yield (
-                f"{what} with fewer than {could} replicas: add a node with `kvnode add` to create "
-                "them"
-            )
+    if lacking := under_replicated(topology):
+        what = count(len(lacking), "partition")
+        yield f"{what} with missing replicas: run `kvnode transfers --resume` to create them"
 
 
 def _members(topology: Topology, view: ClusterView) -> Iterator[str]:

@@ -87,7 +87,8 @@ def newcomers(read: PreferenceList, goal: PreferenceList) -> tuple[int, ...]:
 def _end_stages(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None:
     for transfer in topology.transfers:
         partition = transfer.partition
-        if topology.promoted(partition) and not all(map(view.is_reporting, rows.read[partition])):
+        owners = topology.current_replicas(partition, topology.replicas)
+        if topology.promoted(partition) and not all(map(view.is_reporting, owners)):
             rows.goals.setdefault(partition, rows.moving.pop(partition).owners)
             continue
         if view.unproven(topology, partition):
@@ -206,7 +207,8 @@ def openings(
             continue
         promoted = () if rows.is_same(read, leg.owners) else moved_up(read, leg.owners)
         new = promoted or newcomers(read, leg.owners)
-        obstacle = beginnings.obstacle(new, sources=read if promoted else ())
+        sources = [number for number in read if number != VACANT] if promoted else []
+        obstacle = beginnings.obstacle(new, sources=sources)
         if obstacle is None:
             beginnings.begin(new)
         yield partition, leg, obstacle

@@ -12,6 +12,7 @@ from kvnode.core.ring.assignment.ownership import Owners, widen
 from kvnode.core.ring.assignment.placement import wider_groups
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, Keyspace, PreferenceList, TargetReplicas
+from kvnode.core.ring.vacancies import vacancies_last
 
 
 def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topology:
@@ -46,7 +47,7 @@ def with_vacancies_last(topology: Topology) -> Topology:
     ns = {each.n for each in topology.keyspaces}
 
     def closed(nodes: PreferenceList) -> PreferenceList:
-        last = tuple(sorted(nodes, key=lambda number: number == VACANT))
+        last = vacancies_last(nodes)
         return last if all({*last[:n]} - {VACANT} == {*nodes[:n]} - {VACANT} for n in ns) else nodes
 
     return replace(topology, owner_numbers=tuple(map(closed, topology.owner_numbers)))

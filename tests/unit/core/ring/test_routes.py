@@ -11,18 +11,23 @@ import pytest
 from kvnode.core.jobs.rebalance.steps import due, is_moving
 from kvnode.core.ring.changes import (
     AddNode,
+    AlterKeyspace,
     CreateKeyspace,
     DropKeyspace,
+    InvalidChange,
     Regroup,
     RemoveNode,
     ReplaceNode,
     SetNode,
+    SteerTransfers,
+    TransferAction,
     changed,
 )
 from kvnode.core.ring.plans import plan
 from kvnode.core.ring.routes import Leg, Router
 from kvnode.core.ring.targets import at_risk
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
+from kvnode.core.ring.vacancies import under_replicated
 from tests.support.core.topologies import seen, settled, steps
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
@@ -125,6 +130,35 @@ def test_promoted_owner_becomes_a_new_replica_if_the_longer_keyspace_is_dropped(
     again = steps(changed(topology, [DropKeyspace("k3")], b""))
     assert again[1].term(partition, 2) == again[1].epoch > topology.term(partition, 2)
     assert spans(again[-1], 2) == {2}
+
+
+@pytest.mark.parametrize(
+    ("racks", "ns"), [("abc", (3, 2)), ("abc", (3, 2, 1)), ("abcd", (4, 2)), ("aabb", (4, 3, 2))]
+)
+def test_every_keyspace_regains_its_replicas_after_a_loss_without_a_spare_node(racks, ns):
+    lost = changed(cluster(racks, ns), [RemoveNode("n2", lost=True, accepts_loss=True)], b"")
+    assert under_replicated(lost)
+    last = steps(lost)[-1]
+    assert under_replicated(last) == []
+    for n in ns:
+        counts = {len(last.current_replicas(each, n)) for each in range(last.partitions)}
+        assert counts == {min(n, len(racks) - 1)}
+
+
+def test_lower_n_is_refused_while_it_would_drop_a_replica_and_keep_a_vacancy():
+    lost = changed(cluster("abc"), [RemoveNode("n2", lost=True)], b"")
+    cancelled = settled(lost, SteerTransfers(TransferAction.CANCEL))
+    lower = AlterKeyspace("default", {"n": 2})
+    with pytest.raises(InvalidChange, match="transfers --resume"):
+        changed(cancelled, [lower], b"")
+    resumed = settled(cancelled, SteerTransfers(TransferAction.RESUME))
+    assert {frozenset(row) for row in settled(resumed, lower).owner_numbers} == {frozenset((1, 3))}
+
+
+def test_no_owner_moves_into_a_vacancy_until_every_member_is_upgraded():
+    mixed = settled(changed(cluster("abc"), [RemoveNode("n2", lost=True)], b"", may_split=False))
+    assert under_replicated(mixed)
+    assert under_replicated(settled(mixed, SteerTransfers(TransferAction.RESUME))) == []
 
 
 def test_owners_trade_no_positions_until_every_member_is_upgraded():

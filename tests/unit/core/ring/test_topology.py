@@ -16,7 +16,7 @@ from kvnode.core.ring.topology import (
     Transfer,
     TransferStage,
 )
-from kvnode.core.ring.types import VACANT, TargetReplicas
+from kvnode.core.ring.types import VACANT
 
 
 def member(number: int, *, rack: str = "", weight: float = 1.0) -> Member:
@@ -107,23 +107,6 @@ def test_holders_lists_current_then_pending_replicas_without_duplicates() -> Non
     assert moving.holders(7, 1) == (1, 4)
     assert moving.holders(8, 3) == (1, 2, 3)
     assert 7 in moving.partitions_of(4)
-
-
-@pytest.mark.parametrize(
-    ("now", "target", "is_awaiting"),
-    [
-        ((1, VACANT, 3), (1, 4, 3), True),
-        ((1, VACANT, 3), (1, 3, VACANT), True),  # Only the keyspace with n = 2 gains a replica.
-        ((1, 2, VACANT), (1, 2, VACANT), False),  # No node can take the position.
-        ((1, 2, 3), (1, 2, 4), False),  # A move replaces a replica that still exists.
-    ],
-)
-def test_partition_awaits_a_replica_only_if_a_planned_move_adds_one(now, target, is_awaiting):
-    before = replace(topology(partitions=1), owner_numbers=(now,))
-    planned = replace(before, goals=(TargetReplicas(0, target),))
-    filling = replace(before, transfers=(Transfer(0, target, TransferStage.FILLING, 2),))
-    assert before.awaiting_replicas() == []
-    assert planned.awaiting_replicas() == filling.awaiting_replicas() == [0] * is_awaiting
 
 
 def test_unreplaced_lost_replica_shortens_the_replica_list() -> None:

@@ -73,23 +73,24 @@ def test_under_replicated_partitions_are_reported_after_a_cancelled_transfer() -
     assert waiting(few, seen(few)) == (), "nobody could hold them"
     joining = changed(few, [AddNode("n4", "a:4")], b"")
     cancelled = changed(joining, [SteerTransfers(TransferAction.CANCEL)], b"")
-    line = (
-        "256 partitions with fewer than 3 replicas: run `kvnode transfers --resume` to create them"
-    )
+    line = "256 partitions with missing replicas: run `kvnode transfers --resume` to create them"
     assert waiting(cancelled, seen(cancelled)) == (line,)
     resumed = changed(cancelled, [SteerTransfers(TransferAction.RESUME)], b"")
     assert len(resumed.goals) == 256
 
 
-def test_lost_replica_that_only_a_new_node_can_replace_is_reported() -> None:
+def test_missing_replicas_of_a_keyspace_with_a_smaller_n_are_reported() -> None:
     narrow = Keyspace(name="narrow", n=2, w=2, r=1)
-    few = settled(born(3, Keyspace(name="default"), narrow), RemoveNode("n3", lost=True))
+    loss = RemoveNode("n3", lost=True)
+    lost = changed(born(3, Keyspace(name="default"), narrow), [loss], b"")
+    few = settled(lost, SteerTransfers(TransferAction.CANCEL))
     lacking = sum(len(few.current_replicas(each, 2)) == 1 for each in range(few.partitions))
     (line,) = waiting(few, seen(few))
-    assert line.startswith(f"{lacking} partitions of keyspace narrow with fewer than 2 replicas: ")
-    more = settled(few, AddNode("n4", "a:4"))
-    assert waiting(more, seen(more)) == ()
-    assert all(len(more.current_replicas(each, 2)) == 2 for each in range(more.partitions))
+    assert line.startswith(f"{lacking} partitions with missing replicas: ")
+    for remedy in (AddNode("n4", "a:4"), SteerTransfers(TransferAction.RESUME)):
+        more = settled(few, remedy)
+        assert waiting(more, seen(more)) == ()
+        assert all(len(more.current_replicas(each, 2)) == 2 for each in range(more.partitions))
 
 
 def test_old_replicas_that_may_not_know_the_new_topology_are_named() -> None:
