@@ -210,6 +210,7 @@ class Running:
     def _operate(self, item: Operation) -> None:
         self.faults.atlas.look()
         if item.at_us >= self.plan.safety_us and item.kind not in TYPED_KINDS:
+            self._renew_seeds(self.clients[item.client])
             can_serve = self._can_serve(item)
             if not can_serve and not self._is_tried_in_vain(item):
                 return
@@ -218,6 +219,11 @@ class Running:
                 made = self.world.topology.made
                 self.world.after(1_000 * item.timeout_ms, self._reassess, item, made)
         self.workloads.begin(item)
+
+    def _renew_seeds(self, client: Client) -> None:
+        """Tell a client the current members if it knows no healthy one, as an operator would."""
+        if client.streams.keys().isdisjoint(self._core):
+            client.follow(self.world.topology.epoch)
 
     def _reassess(self, item: Operation, made: tuple[AppliedChange, ...]) -> None:
         """At an operation's deadline, stop requiring success if a topology change made that
