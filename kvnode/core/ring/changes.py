@@ -316,7 +316,8 @@ def _check_replicas_remain(topology: Topology, keyspace: Keyspace, n: int) -> No
         if len(topology.current_replicas(partition, n)) < min(held, n):
             raise InvalidChange(
                 f"keyspace {keyspace.name} would keep fewer than {n} replicas of some partitions, "
-                "because a lost node's replicas are missing: run `kvnode transfers --resume` first"
+                "because a lost node's replicas are missing: wait until rebalancing has created "
+                "them, and run `kvnode transfers --resume` if it was paused or cancelled"
             )
 
 

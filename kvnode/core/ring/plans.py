@@ -158,7 +158,7 @@ def _detours(after: Topology) -> Counter[int]:
     """Count the further replicas that each node receives because owners change their positions."""
     lists, extra = PreferenceLists(after, after.epoch), Counter[int]()
     router = Router(after, lists)
-    for partition in [each for each in lists.goals if after.transfer(each) is None]:
+    for partition in [each for each in lists.goals if _keeps_its_list(after, each)]:
         first, received, is_last = lists.read[partition], Counter[int](), False
         while not is_last:
             owners, is_last = router.next_leg(partition)
@@ -168,6 +168,12 @@ def _detours(after: Topology) -> Counter[int]:
             lists.read[partition] = owners
         extra += received - Counter(each for each in lists.read[partition] if each not in first)
     return extra
+
+
+def _keeps_its_list(topology: Topology, partition: int) -> bool:
+    """Return whether a partition is not moving, or its owners are only catching up after a loss."""
+    transfer = topology.transfer(partition)
+    return transfer is None or transfer.owners == topology.owner_numbers[partition]
 
 
 def _filling(topology: Topology) -> list[Keyspace]:

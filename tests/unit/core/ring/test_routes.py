@@ -145,6 +145,13 @@ def test_every_keyspace_regains_its_replicas_after_a_loss_without_a_spare_node(r
         assert counts == {min(n, len(racks) - 1)}
 
 
+def test_plan_of_a_loss_counts_the_owners_that_move_into_a_vacancy():
+    before = cluster("abc")
+    gained = sum(2 in row[:2] for row in before.owner_numbers)
+    loss = RemoveNode("n2", lost=True)
+    assert plan(before, [loss], seen(before, away=[2])).copies == gained > 0
+
+
 def test_lower_n_is_refused_while_it_would_drop_a_replica_and_keep_a_vacancy():
     lost = changed(cluster("abc"), [RemoveNode("n2", lost=True)], b"")
     cancelled = settled(lost, SteerTransfers(TransferAction.CANCEL))
