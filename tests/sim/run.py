@@ -221,7 +221,7 @@ class Running:
         self.workloads.begin(item)
 
     def _renew_seeds(self, client: Client) -> None:
-        """Tell a client the current members if it knows no healthy one, as an operator would."""
+        """Give a client the current topology if all nodes in its own are unreachable."""
         if client.streams.keys().isdisjoint(self._core):
             client.follow(self.world.topology.epoch)
 

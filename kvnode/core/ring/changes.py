@@ -306,7 +306,7 @@ def _altered(
 
 
 def _check_replicas_remain(topology: Topology, keyspace: Keyspace, n: int) -> None:
-    """Check that a lower n removes no replica while it keeps a vacant position.
+    """Check that lowering n would not drop an existing replica in favor of a vacant position.
 
     Raises:
         InvalidChange: A partition would be left with fewer replicas than it needs and has now.

@@ -61,7 +61,8 @@ class Router:
         read, goal = lists.read[partition], lists.goals[partition]
         direct = lists.ordered(goal, read)
         if lists.keeps_positions and VACANT in goal and goal == vacancies_last(goal):
-            # A transfer either changes the owners or reorders them, so new owners come first.
+            # One transfer cannot both add owners and reorder them. Add the new owners first, and
+            # close the remaining gaps in a second transfer.
             closed = vacancies_last(direct)
             owners = closed if direct == read else direct
             return Leg(owners, is_last=owners == closed)

@@ -19,7 +19,7 @@ def vacancies_last(owners: PreferenceList) -> PreferenceList:
     return tuple(sorted(owners, key=lambda number: number == VACANT))
 
 
-def possible_replicas(topology: Topology) -> int:
+def _possible_replicas(topology: Topology) -> int:
     """Return the number of a partition's positions for which there are nodes."""
     owners = Counter(member.region for member in topology.members if member.owns)
     return sum(min(owners[name], replicas) for name, replicas, _ in placed_regions(topology))
@@ -27,7 +27,7 @@ def possible_replicas(topology: Topology) -> int:
 
 def under_replicated(topology: Topology) -> list[int]:
     """Return the partitions in which a keyspace has fewer replicas than the members could hold."""
-    possible = possible_replicas(topology)
+    possible = _possible_replicas(topology)
     sizes = sorted({keyspace.n for keyspace in topology.keyspaces})
     return [
         partition

@@ -2,9 +2,8 @@
 
 Only one node's disk is damaged at a time. Another may be damaged only when the first is intact
 again and its data is fully replicated. That is decided per partition: at some instant since the
-damage, all replicas were up, proven and equal, no keyspace was left with a single one of several
-replicas, and no hint was pending. Until then an acknowledged write may exist on only one other
-disk.
+damage, all replicas were up, proven and equal, every keyspace with n >= 2 had at least two of them,
+and no hint was pending. Until then an acknowledged write may exist on only one other disk.
 
 As a result, damage alone never loses an acknowledged write unless the plan is unsafe. This does not
 hold for w = 1, so a plan either uses w >= 2 or is marked unsafe. Power loss is not limited here,
