@@ -6,7 +6,7 @@ opened (kvnode.runtime.peers.link), and does the reverse on those that it accept
 `Transport`, so the simulator runs this same code.
 
 Invariants:
-- There is one link to each other member of the current topology.
+- There is one link to each other member of the current topology, and none after `stop`.
 - The detector (kvnode.core.membership.liveness.detector) is polled when it asks to be, and its
   state changes reach the core in order.
 """
@@ -116,6 +116,8 @@ class Links:
 
     def follow(self, topology: Topology) -> None:
         """Add and drop links, so that there is one to each other member of the topology."""
+        if self._is_stopped:
+            return  # A new link would keep the stopping process from exiting.
         wanted = {member.number: member for member in topology.members}
         wanted.pop(self._identity.number, None)
         for number in [number for number in self.peers if number not in wanted]:
@@ -226,7 +228,7 @@ class Links:
                 )
 
     def stop(self) -> None:
-        """End all links."""
+        """End all links permanently."""
         self._is_stopped = True
         self._poll_timer.cancel()
         for number in list(self.peers):

@@ -156,6 +156,16 @@ async def test_a_newer_topology_in_a_hello_is_followed_and_who_left_is_dialled_n
         rig.links.send(2, [read(1)])  # dropped, because n2 has left
 
 
+async def test_a_topology_that_arrives_after_the_stop_opens_no_link() -> None:
+    """The node waits for the tasks of its links before it exits."""
+    async with Rig() as rig:
+        await rig.up()
+        rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
+        rig.links.stop()
+        rig.identity.install(encode_topology(replace(rig.cluster, epoch=9)))
+        assert rig.links.peers == {}
+
+
 async def test_a_member_with_a_new_address_is_dialled_there() -> None:
     async with Rig() as rig:
         await rig.up()
