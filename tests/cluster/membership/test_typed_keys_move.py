@@ -55,3 +55,37 @@ def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):
             commands = [("HINCRBY", "hash", "visits", 1), ("LPOP", "queue"), ("ZCARD", "ranking")]
             assert copy.run_commands(commands) == [42, b"first", size + len(typed_data.AWKWARD)]
         assert not db.conflicts()
+
+
+def test_every_kind_of_data_regains_its_copies_after_a_loss_without_a_spare_node(tmp_path):
+    """The keyspace has a smaller n, so a survivor is promoted, and is killed meanwhile."""
+    size = scaled(50, soak=5_000)
+    values = {f"k{number}": b"v" for number in range(4 * size)}
+    large = {f"large{number}": bytes([number]) * (3 << 19) for number in range(4)}
+    with Cluster(3, links=False) as cluster, cluster.client(timeout=120) as db:
+        db.create_keyspace("two", n=2, ttl=3_600)
+        wait_for_topology(db)
+        two = db.keyspace("two")
+        two.run_commands(typed_data.history(size))
+        before = typed_data.contents(two)
+        two.put_many(values)
+        for key, value in large.items():
+            two.run_commands([("SET", key, value)])
+        numbers = {f"sequence{n}": two.next_number(f"sequence{n}") for n in range(10)}
+        db.wait_converged()
+
+        cluster.kill("n3")
+        made = db.change("remove n3 --lost")
+        cluster.kill("n2")
+        cluster.start("n2")
+        db.wait_changed(made, timeout=120)
+        db.wait_converged()
+        assert all(two.next_number(name) == last + 1 for name, last in numbers.items())
+        run(cluster, "backup", tmp_path / "backup", "--keyspace", "two")
+        run(cluster, "restore", tmp_path / "backup", "--keyspace", "two", "--into", "restored")
+        wait_for_topology(db)
+        for copy in (two, db.keyspace("restored")):
+            assert typed_data.contents(copy).items() >= before.items()
+            assert {key: copy.get(key) for key in large} == large
+        cluster.kill("n1")
+        assert two.get_many(values, r=1) == [*values.values()]
