@@ -242,7 +242,14 @@ def _warnings(
         return
     yield from _alone_in_their_racks(after, received)
     if after.is_paused:
-        yield "Transfers are paused: nothing moves until `kvnode transfers --resume`"
+        rows = zip(topology.owner_numbers, after.owner_numbers, strict=True)
+        if lost and any({*now} - {*was, VACANT} for was, now in rows):
+            yield (
+                f"Transfers are paused: the replicas of {names} are replaced now, but nothing else "
+                "moves until `kvnode transfers --resume`"
+            )
+        else:
+            yield "Transfers are paused: nothing moves until `kvnode transfers --resume`"
     unreachable = [member for member in after.members if member.number not in view.up]
     for member in unreachable:
         if received[member.number] and not _filling(after):

@@ -18,6 +18,7 @@ from kvnode.core.ring.changes import (
     changed,
 )
 from kvnode.core.ring.member_status import ClusterView, MemberStatus
+from kvnode.core.ring.membership import SteerTransfers, TransferAction
 from kvnode.core.ring.plans import NodePlan, Plan, plan
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
 from tests.support.core.topologies import born, born_in_regions, seen
@@ -138,6 +139,14 @@ def test_plan_warns_that_a_node_alone_in_its_rack_gets_every_partition() -> None
     found = plan(born(), [SIX._replace(rack="b")], view(born()))
     assert {each.node: each.copies_after for each in found.nodes}["n6"] == 256
     assert found.warnings[0] == "n6 is alone in rack b, so it gets a replica of every partition"
+
+
+def test_paused_plan_says_whether_any_replica_is_created_now() -> None:
+    paused = changed(born(), [SteerTransfers(TransferAction.PAUSE)], b"")
+    for is_lost in (False, True):
+        warnings = plan(paused, [RemoveNode("n5", lost=is_lost)], view(paused)).warnings
+        (pause,) = [each for each in warnings if "--resume" in each]
+        assert ("n5 are replaced now" in pause) == is_lost
 
 
 def test_plan_names_unreachable_nodes() -> None:
