@@ -169,7 +169,9 @@ class Node:
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF
-        eligibility = Eligibility(self.replica, self.proposer.awaits_peers)
+        eligibility = Eligibility(
+            self.replica, self.proposer.awaits_peers, self.proposer.why_recovery_is_needed
+        )
         self.acceptor = KeyAcceptor(self.replica, eligibility)
         switch = ConditionalWritesSwitch(lambda: self.topology, self.peer_levels, self.propose)
         self.coordinator = Coordinator(

@@ -14,7 +14,7 @@ from kvproto.formatting import abridged, listed
 
 FULL_DISK, SLOW_DISK, STARVED = "full_disk", "slow_disk", "starved"
 STALLING_DISK, SLOW_LINK, CATCHING_UP = "stalling_disk", "slow_link", "catching_up"
-SKEWED_CLOCK = "skewed_clock"
+SKEWED_CLOCK, LOST_VOTE = "skewed_clock", "lost_vote"
 
 _ADVICE = {
     FULL_DISK: "Free some space, give the node more, add nodes, or delete keys.",
@@ -23,6 +23,7 @@ _ADVICE = {
     STARVED: "Check its CPU quota, and whether its machine is overloaded or swapping.",
     SKEWED_CLOCK: "Check the time synchronization (NTP) of these nodes, since TTLs depend on it.",
     SLOW_LINK: "Check the network for packet loss, and the nodes for overload.",
+    LOST_VOTE: "Run `kvnode recover`. Until then, cluster changes and conditional calls can fail.",
     CATCHING_UP: "No action is needed.",
 }
 KINDS = tuple(_ADVICE)
@@ -37,13 +38,18 @@ class Description(NamedTuple):
     todo: str
 
 
+def nodes_with(kind: str, statuses: Sequence[kv_pb2.Status]) -> set[str]:
+    """Return the nodes that report an ailment of this kind."""
+    return {each.node for each in statuses if any(x.kind == kind for x in each.ailments)}
+
+
 def with_stalling_disk(statuses: Sequence[kv_pb2.Status]) -> set[str]:
     """Return the nodes whose disks keep stalling.
 
     Such a node drops its connections and misses writes at each stall. Its peers also distrust it
     for a while afterwards. None of that is a separate problem.
     """
-    return {each.node for each in statuses if any(x.kind == STALLING_DISK for x in each.ailments)}
+    return nodes_with(STALLING_DISK, statuses)
 
 
 def advice_for_stuck(status: kv_pb2.Status) -> str:

@@ -2969,7 +2969,7 @@ class Ailment(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """full_disk | slow_disk | stalling_disk | starved | skewed_clock | slow_link | catching_up"""
+    """full_disk | slow_disk | stalling_disk | starved | skewed_clock | slow_link | lost_vote | catching_up"""
     text: _builtins.str
     """For people: the rest of a sentence that begins with the node's id."""
     peer: _builtins.str

@@ -76,7 +76,7 @@ class Convergence:
             compared yet.
         epochs: Each node's topology epoch, if any differs from the client's.
         under_replicated: The partitions with fewer replicas than the members could hold. After a
-            node was lost, they remain until rebalancing has created the replicas.
+            node was lost or n was raised, they remain until rebalancing has created the replicas.
     """
 
     silent: tuple[str, ...] = ()

@@ -25,6 +25,9 @@ LAST_S = 0.1
 """The minimum time, in seconds, that must remain before the deadline to start another poll. With
 less, healthy nodes could not answer in time and would seem unresponsive.
 """
+_SILENT_ADVICE = (
+    "start the nodes that are down, or after a permanent loss run `kvnode remove ID --lost`"
+)
 
 Ledgers = dict[str, tuple[HintLedger, ...] | None]
 """The statistics of the hints that each node stores, or None for a node that did not respond."""
@@ -89,4 +92,5 @@ async def poll_until_converged(
 
 def _timeout_error(found: Convergence, timeout_s: float) -> Timeout:
     silent = tuple(Reply(node, "unreached", timeout_s * 1000) for node in found.silent)
-    return Timeout(f"not converged within {timeout_s:g} s: {found}", replies=silent)
+    advice = f"; {_SILENT_ADVICE}" if silent else ""
+    return Timeout(f"not converged within {timeout_s:g} s: {found}{advice}", replies=silent)

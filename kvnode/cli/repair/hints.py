@@ -13,11 +13,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import kvclient
-from kvnode.cli import terminal
+from kvnode.cli import admin_rpc, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 from kvnode.cli.errors import CommandError
+from kvproto import ailments, kv_pb2
 
 Ledgers = dict[str, tuple[kvclient.HintLedger, ...] | None]
 
@@ -107,8 +108,31 @@ def wait(arguments: Arguments) -> int:
         warning_of_failed_jobs(arguments),
     ):
         client.wait_converged(arguments.timeout, watch=show_progress)
-    print(f"converged in {terminal.seconds(time.monotonic() - began)}")
+        took_s, topology = time.monotonic() - began, client.topology
+    print(f"converged in {terminal.seconds(took_s)}")
+    for warning in (*_short_keyspaces(topology), *_lost_votes(topology)):
+        print(f"kvnode: warning: {warning}", file=sys.stderr)
     return 0
+
+
+def _short_keyspaces(topology: kvclient.Topology) -> Iterator[str]:
+    """Describe the keyspaces that have fewer than n replicas, because too few nodes remain."""
+    numbers = {member.number for member in topology.members}
+    for name, keyspace in topology.keyspaces.items():
+        fewest = min(len(numbers.intersection(walk[: keyspace.n])) for walk in topology.walks)
+        if fewest < keyspace.n:
+            yield (
+                f"keyspace {name} has only {fewest} of its {keyspace.n} replicas until you add "
+                "nodes with `kvnode add`"
+            )
+
+
+def _lost_votes(topology: kvclient.Topology) -> Iterator[str]:
+    """Describe the members that have their data back, but need a recovery to vote again."""
+    answers = admin_rpc.statuses(member.address for member in topology.members).values()
+    for each in ailments.describe([x for x in answers if isinstance(x, kv_pb2.Status)]):
+        if each.kind == ailments.LOST_VOTE:
+            yield f"{each.what}. {each.todo}"
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from collections import Counter
 
 from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import VACANT, PreferenceList
+from kvnode.core.ring.types import VACANT, Keyspace, PreferenceList, TransferStage
 
 
 def vacancies_last(owners: PreferenceList) -> PreferenceList:
@@ -25,12 +25,20 @@ def _possible_replicas(topology: Topology) -> int:
     return sum(min(owners[name], replicas) for name, replicas, _ in placed_regions(topology))
 
 
+def _wanted_n(keyspace: Keyspace) -> int:
+    """Return the n that a keyspace is being raised to, or else its current n."""
+    return keyspace.copies if keyspace.stage is TransferStage.FILLING else keyspace.n
+
+
 def under_replicated(topology: Topology) -> list[int]:
-    """Return the partitions in which a keyspace has fewer replicas than the members could hold."""
+    """Return the partitions in which a keyspace has fewer replicas than the members could hold.
+
+    While a keyspace's n is being raised, the replicas that it has yet to gain count as missing.
+    """
     possible = _possible_replicas(topology)
-    sizes = sorted({keyspace.n for keyspace in topology.keyspaces})
+    sizes = sorted({(each.n, min(possible, _wanted_n(each))) for each in topology.keyspaces})
     return [
         partition
         for partition in range(topology.partitions)
-        if any(len(topology.current_replicas(partition, n)) < min(n, possible) for n in sizes)
+        if any(len(topology.current_replicas(partition, n)) < wanted for n, wanted in sizes)
     ]

@@ -73,7 +73,10 @@ class Diagnosis(Collector):
             if symptom.is_lasting:
                 text = f"often gets late responses to its heartbeats from {peer}"
                 yield Ailment(kind=ailments.SLOW_LINK, text=text, peer=peer)
-        if symptoms.behind.is_lasting or not self._node.replica.is_proven:
+        if any(x.number == self._node.number for x in self._node.proposer.awaiting_recovery()):
+            text = "has lost its disk and its vote, and too few members remain to restore the vote"
+            yield Ailment(kind=ailments.LOST_VOTE, text=text)
+        elif symptoms.behind.is_lasting or not self._node.replica.is_proven:
             yield Ailment(kind=ailments.CATCHING_UP, text="is catching up with the other replicas")
 
     def collect(self) -> Iterator[GaugeMetricFamily]:

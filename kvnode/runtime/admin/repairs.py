@@ -91,7 +91,7 @@ class RepairCalls:
             under_replicated=under_replicated(topology),
         )
         trees, number = background.holdings.trees, self._node.number
-        for n in sorted({keyspace.copies for keyspace in topology.keyspaces}):
+        for n in sorted({keyspace.n for keyspace in topology.keyspaces}):
             for partition, row in enumerate(topology.owner_numbers):
                 if number in row[:n] and trees.is_known(Partition(partition)):
                     answer.partition.append(partition)

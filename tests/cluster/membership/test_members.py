@@ -116,6 +116,19 @@ def test_keyspaces_with_different_n_have_two_copies_on_the_two_nodes_left_after_
             assert keyspace.get_many(KEYS, r=1) == [b"v"] * len(KEYS)
 
 
+def test_cluster_has_not_converged_while_a_raise_of_n_is_paused(cluster):
+    with cluster(4, settings=NO_SUSPICION).client() as db:
+        db.put_many(dict.fromkeys(KEYS, b"v"), w=3)
+        db.change("transfers --pause")
+        db.alter_keyspace("default", n=4)
+        with pytest.raises(kvclient.Timeout, match="transfers --resume"):
+            db.wait_converged(1)
+        assert db.convergence().differing == ()
+        db.change("transfers --resume")
+        db.wait_converged()
+        assert db.get_many(KEYS, r=4) == [b"v"] * len(KEYS)
+
+
 def test_node_started_with_join_replaces_a_member(
     cluster: Callable[..., Nodes], tmp_path: Path
 ) -> None:

@@ -54,3 +54,26 @@ def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[.
         assert status == 0, printed
         until(lambda: members(nodes) == dict.fromkeys(nodes.ids, "up"), what="catching up")
         db.create_keyspace("carts")
+
+
+def test_every_report_names_recover_after_one_of_two_members_lost_its_disk(cluster):
+    nodes = cluster(settings=NO_SUSPICION)
+    with nodes.client("n2") as db:
+        first = db.next_number("orders")
+        nodes.kill("n3")
+        assert nodes.run("remove", "n3", "--lost", "--yes")[0] == 0
+        nodes.kill("n1")
+        rmtree(nodes.store("n1"))
+        nodes.start("n1")
+        status, printed = nodes.run("wait-converged")
+        assert status == 0, printed
+        assert "`kvnode recover`" in printed
+        assert "only 2 of its 3 replicas" in printed
+        printed = nodes.run("status")[1]
+        assert ("`kvnode recover`" in printed, "No action" in printed) == (True, False), printed
+        with pytest.raises(kvclient.Unavailable, match="`kvnode recover`"):
+            db.next_number("orders", timeout=2)
+
+        assert nodes.run("recover", "--yes")[0] == 0
+        assert db.next_number("orders") == first + 1
+        assert "recover" not in nodes.run("status")[1]

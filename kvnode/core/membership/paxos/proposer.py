@@ -49,6 +49,7 @@ from kvnode.core.ring.changes import (
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.membership import Expel, Regroup, can_decide, check_recovery
 from kvnode.core.ring.topology import Member, Topology
+from kvproto.formatting import abridged
 
 _AGAIN_US = 500_000
 """Microseconds between checks whether a waiting proposal can start. A proposal waits until all
@@ -217,6 +218,23 @@ class Proposer:
     def voting_id(self) -> int:
         """The store id under which this member votes, and which it reports to the others."""
         return self.voter.voting_id(self._topology, self._number)
+
+    def awaiting_recovery(self) -> list[Member]:
+        """Return the members that have lost their votes, if too few others remain to restore them.
+
+        Until an operator runs a recovery, the topology cannot change, and these members take no
+        part in conditional calls.
+        """
+        return [] if can_decide(self._topology, (), self._known_store_ids) else self._voteless()
+
+    def why_recovery_is_needed(self) -> str:
+        """Describe `awaiting_recovery` for an error message, or return "" if it is empty."""
+        if not (members := self.awaiting_recovery()):
+            return ""
+        return (
+            f"{abridged([each.id for each in members])} cannot vote after losing a disk, and the "
+            "other members are no majority; run `kvnode recover`"
+        )
 
     def on_store_id(self, node: NodeNumber, store_id: int) -> None:
         """Record the store id (data directory identity) that a member has reported."""
@@ -477,16 +495,10 @@ class Proposer:
             )
         if can_decide(self._topology, away, store_ids):
             return "the members did not reach agreement on the topology change in time"
-        if can_decide(self._topology, (), store_ids):
-            wiped = [one.id for one in voters if store_ids.get(one.number, one.voter) != one.voter]
-            return (
-                f"no majority: {', '.join(wiped)} cannot vote after losing a disk; start "
-                f"{', '.join(away)}, or after a permanent loss run `kvnode recover --lost "
-                f"{','.join(away)}`"
-            )
-        return (
-            "too many members have lost their disks to form a majority for topology changes; run "
-            "`kvnode recover`"
+        return self.why_recovery_is_needed() or (
+            f"no majority: {', '.join(each.id for each in self._voteless())} cannot vote after "
+            f"losing a disk; start {', '.join(away)}, or after a permanent loss run `kvnode "
+            f"recover --lost {','.join(away)}`"
         )
 
     # ---- members -------------------------------------------------------------------------
@@ -502,6 +514,10 @@ class Proposer:
     @property
     def _voters(self) -> Sequence[Member]:
         return self._topology.voters
+
+    def _voteless(self) -> list[Member]:
+        known = self._known_store_ids
+        return [each for each in self._voters if known.get(each.number, each.voter) != each.voter]
 
     def _are_most(self, nodes: set[NodeNumber]) -> bool:
         return 2 * len(nodes) > len(self._voters)

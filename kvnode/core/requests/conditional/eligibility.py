@@ -21,14 +21,25 @@ from kvnode.core.replica.replica import Replica
 class Eligibility:
     """Whether this replica may answer ACCEPT and PREPARE."""
 
-    __slots__ = ("_awaits_peers", "_replica")
+    __slots__ = ("_awaits_peers", "_replica", "why_recovery_is_needed")
 
-    def __init__(self, replica: Replica, awaits_peers: Callable[[], bool]) -> None:
-        """Create the checks. `awaits_peers` returns whether the process has only just started, and
-        a member may yet report that its store is outdated.
+    def __init__(
+        self,
+        replica: Replica,
+        awaits_peers: Callable[[], bool],
+        why_recovery_is_needed: Callable[[], str],
+    ) -> None:
+        """Create the checks.
+
+        Args:
+            replica: This replica.
+            awaits_peers: Returns whether the process has only just started, and a member may yet
+                report that its store is outdated.
+            why_recovery_is_needed: Returns why no epoch can name a new store id, or "".
         """
         self._replica = replica
         self._awaits_peers = awaits_peers
+        self.why_recovery_is_needed = why_recovery_is_needed
 
     def can_accept(self) -> bool:
         """Return whether this replica has kept all promises that it made in the current epoch."""

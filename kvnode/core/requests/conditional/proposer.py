@@ -151,7 +151,7 @@ class KeyProposer:
         self._enable = enable
         self._restart = restart
         self._quorums: dict[tuple[Partition, str], tuple[Quorum, ...]] = {}
-        self.queues = KeyQueues(env)
+        self.queues = KeyQueues(env, acceptor.eligibility.why_recovery_is_needed)
         self.stats = ProposerStats()
 
     # ---- operations ----------------------------------------------------------------------
@@ -162,7 +162,8 @@ class KeyProposer:
         if self._replica.refusal(is_delete=not write.operation.adds_data, write=write) is not None:
             return no_space(self._limits)
         if not self._may_propose(write.key, write.keyspace):
-            return ErrorCode.UNAVAILABLE, "the replica that was asked is still catching up"
+            why = self._acceptor.eligibility.why_recovery_is_needed()
+            return ErrorCode.UNAVAILABLE, why or "the replica that was asked is still catching up"
         return None
 
     def submit(self, origin: int, write: ClientWrite) -> None:

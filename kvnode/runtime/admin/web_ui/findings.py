@@ -19,6 +19,7 @@ from kvnode.core.ring.headroom import FULL
 from kvnode.core.ring.layout_report import RACK_ADVICE
 from kvnode.core.ring.topology import Member
 from kvnode.core.ring.types import VACANT
+from kvnode.core.ring.vacancies import under_replicated
 from kvnode.runtime.admin.web_ui.snapshot import (
     CUT_OFF,
     DOWN,
@@ -190,8 +191,17 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _under_replicated(cluster: ClusterSnapshot) -> Iterator[Finding]:
-    """Report the replicas that no node could take over, and those that share a rack."""
-    if short := sum(
+    """Report the replicas that are missing, and those that share a rack."""
+    topology = cluster.topology
+    if lacking := under_replicated(topology):
+        what = f"Replicas of {count(len(lacking), 'partition')} are missing"
+        if topology.is_paused or not (topology.transfers or topology.goals or topology.altering):
+            yield Finding(Urgency.SOON, what, "Run `kvnode transfers --resume` to create them.")
+        else:  # Raising a keyspace's n is routine, but a lost replica is not.
+            is_lost = any(VACANT in row for row in cluster.overlap.rows)
+            todo = "Rebalancing is creating them, and `kvnode transfers` shows its progress."
+            yield Finding(Urgency.SOON if is_lost else Urgency.NONE, what, todo)
+    elif short := sum(
         partitions for row, partitions in cluster.overlap.rows.items() if VACANT in row
     ):
         what = f"Too few nodes to hold all replicas of {count(short, 'partition')}"
@@ -276,7 +286,8 @@ def _name(cluster: ClusterSnapshot, number: NodeNumber) -> str:
 def _notices(cluster: ClusterSnapshot) -> Iterator[Finding]:
     if starting := cluster.members_in("starting"):
         yield Finding(Urgency.NONE, f"{_names_are(starting)} starting", "No action is needed.")
-    if unproven := cluster.members_in("unproven"):
+    voteless = ailments.nodes_with(ailments.LOST_VOTE, [x.status for x in cluster.living.values()])
+    if unproven := [each for each in cluster.members_in("unproven") if each.id not in voteless]:
         what = f"{_names_are(unproven)} catching up with the other replicas"
         statuses = (cluster.living[member.number].status for member in unproven)
         if todo := next(filter(None, map(ailments.advice_for_stuck, statuses)), ""):

@@ -6,11 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.ring.changes import AddNode, RemoveNode, changed
+from kvnode.core.ring.headroom import ReplicaOverlap
+from kvnode.core.ring.membership import SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT
 from kvnode.runtime.admin.web_ui.findings import Urgency, findings, headline
 from kvnode.runtime.admin.web_ui.snapshot import DOWN, SILENT, ClusterSnapshot
-from tests.support.core.topologies import born
+from tests.support.core.topologies import born, settled
 from tests.unit.core.builders import DEFAULT, topology
 from tests.unit.runtime.admin.web_ui.builders import add_operations, snapshot, work
 
@@ -57,6 +60,23 @@ def test_cluster_with_no_node_for_a_lost_replica_is_not_called_healthy():
     known = replace(two, owner_numbers=tuple((*row, VACANT) for row in two.owner_numbers))
     cluster = snapshot(*healthy(2), known=known)
     assert summaries(cluster) == [(SOON, "Too few nodes to hold all replicas of 16 partitions")]
+
+
+def test_missing_replicas_that_a_member_could_hold_need_no_further_node():
+    few = settled(born(3), RemoveNode("n3", lost=True))
+    joining = changed(few, [AddNode("n4", "a:4")], b"")
+    responses = {each.number: work(each.id) for each in joining.members}
+    for action, advice in (("RESUME", "creating"), ("PAUSE", "--resume"), ("CANCEL", "--resume")):
+        known = changed(joining, [SteerTransfers(TransferAction[action])], b"")
+        (found,) = findings(ClusterSnapshot(known, responses, ReplicaOverlap.of(known)))
+        assert (found.urgency, advice in found.todo) == (SOON, True), found
+
+
+def test_node_that_waits_for_a_recovery_is_not_called_catching_up():
+    lost_vote = {"kind": "lost_vote", "text": "has lost its vote"}
+    wiped = work("n1", state="unproven", ailments=[lost_vote])
+    (found,) = findings(snapshot(wiped, *healthy(3)[1:]))
+    assert (found.urgency, "`kvnode recover`" in found.todo) == (SOON, True)
 
 
 def with_addresses(known: Topology, addresses: list[str]) -> Topology:
