@@ -204,10 +204,8 @@ def taken() -> Iterator[Callable[[int], None]]:
     held: list[socket.socket] = []
 
     def take(port: int) -> None:
-        one = socket.socket()
-        held.append(one)
-        one.bind(("127.0.0.1", port))
-        one.listen()
+        # This sets SO_REUSEADDR, because an earlier test may have left a connection in TIME_WAIT.
+        held.append(socket.create_server(("127.0.0.1", port)))
 
     yield take
     for one in held:
