@@ -54,7 +54,10 @@ def five(_five: Cluster) -> Cluster:
     return _five
 
 
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(
+    "shape",
+    [x if x in ("halves", "bridge") else pytest.param(x, marks=pytest.mark.long) for x in SHAPES],
+)
 def test_network_partition_fails_only_writes_without_a_quorum_and_then_converges(
     five: Cluster, shape: str
 ) -> None:

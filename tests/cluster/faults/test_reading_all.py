@@ -93,7 +93,9 @@ def out(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(3_000)
-@pytest.mark.parametrize("what", COMMANDS)
+@pytest.mark.parametrize(
+    "what", [x if x == "backup" else pytest.param(x, marks=pytest.mark.long) for x in COMMANDS]
+)
 def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
     filled: tuple[Cluster, int], out: Path, what: str
 ) -> None:

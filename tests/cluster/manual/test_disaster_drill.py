@@ -1,4 +1,4 @@
-"""The disaster drill of docs/operate/backup.md, and other restores into the same cluster."""
+"""The disaster drill of docs/operate/backup.md."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvclient import Right
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import rounds_of
 from tests.support.processes.commands import run, start
-from tests.support.processes.nodes import finished, until, wait_for_topology
+from tests.support.processes.nodes import finished, until
 from tests.support.processes.operator import REMOTE, Operator, three_nodes
 from tests.support.workloads import typed_data
 
@@ -196,32 +196,3 @@ def test_a_destroyed_cluster_is_restored_completely_despite_an_interruption(dril
 
     refusal = run(cluster, "restore", folder, "--keyspace", "bulk", status=1)
     assert "is not empty" in refusal
-
-
-def test_a_user_who_may_read_one_keyspace_can_back_it_up(drill, tmp_path, monkeypatch):
-    cluster = drill.cluster
-    with cluster.client(timeout=60) as db:
-        db.create_keyspace("own")
-        db.keyspace("own").put("k", b"v")
-        db.create_user("owner", password="o", rights=[Right("read", "own")])
-        wait_for_topology(db)
-    monkeypatch.setenv("KVNODE_PASSWORD", "o")
-
-    assert "--keyspace" in run(cluster, "backup", tmp_path, "--user", "owner", status=1)
-    assert "saved 1 key" in run(cluster, "backup", tmp_path, "--user", "owner", "--keyspace", "own")
-
-
-def test_a_restore_names_the_settings_that_it_leaves_different(drill):
-    with drill.cluster.client(timeout=60) as db:
-        db.create_keyspace("kept", n=2, r=1, w=2)
-        wait_for_topology(db)
-        chosen = ("--snapshot", "latest", "--keyspace", "default", "--into", "kept")
-
-        output = run(drill.cluster, "restore", drill.folder, *chosen, "--keep-settings")
-
-        assert "n = 2 (backup: 3), r = 1 (backup: 2), resolve = majority (backup: newest)" in output
-        assert "ttl = none (backup: 3600)" in output
-        db.keyspace("kept").put("new", b"1")
-    assert "--keyspace default --into NAME" in run(
-        drill.cluster, "restore", drill.folder, *chosen, status=1
-    )

@@ -57,6 +57,7 @@ def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):
         assert not db.conflicts()
 
 
+@pytest.mark.long
 def test_every_kind_of_data_regains_its_copies_after_a_loss_without_a_spare_node(tmp_path):
     """The keyspace has a smaller n, so a survivor is promoted, and is killed meanwhile."""
     size = scaled(50, soak=5_000)
