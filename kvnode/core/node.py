@@ -170,7 +170,7 @@ class Node:
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF
         eligibility = Eligibility(
-            self.replica, self.proposer.awaits_peers, self.proposer.why_recovery_is_needed
+            self.replica, self.proposer.awaits_peers, self.proposer.awaiting_recovery
         )
         self.acceptor = KeyAcceptor(self.replica, eligibility)
         switch = ConditionalWritesSwitch(lambda: self.topology, self.peer_levels, self.propose)

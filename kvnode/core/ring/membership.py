@@ -152,6 +152,14 @@ def can_decide(topology: Topology, lost: Collection[str], store_ids: Mapping[int
     return 2 * len(able) > len(topology.voters)
 
 
+def recovery_advice(voteless: Collection[Member]) -> str:
+    """Return the error message for a request that needs the lost votes of these members."""
+    return (
+        f"{', '.join(each.id for each in voteless)} cannot vote after losing a disk, and the other "
+        "members are no majority; run `kvnode recover`"
+    )
+
+
 def check_recovery(topology: Topology, lost: Collection[str], store_ids: Mapping[int, int]) -> None:
     """Check that a recovery is necessary.
 

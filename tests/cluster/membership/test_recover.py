@@ -71,8 +71,9 @@ def test_every_report_names_recover_after_one_of_two_members_lost_its_disk(clust
         assert "only 2 of its 3 replicas" in printed
         printed = nodes.run("status")[1]
         assert ("`kvnode recover`" in printed, "No action" in printed) == (True, False), printed
-        with pytest.raises(kvclient.Unavailable, match="`kvnode recover`"):
-            db.next_number("orders", timeout=2)
+        for number in range(6):  # Each member is the first replica of some of these keys.
+            with pytest.raises(kvclient.Unavailable, match="`kvnode recover`"):
+                db.next_number(f"orders{number or ''}", timeout=2)
 
         assert nodes.run("recover", "--yes")[0] == 0
         assert db.next_number("orders") == first + 1

@@ -226,7 +226,7 @@ Stored = Mapping[StorageKey, bytes | None]
 
 def coordinator_of(replica, fallback, limits, **arguments: Any) -> Coordinator:
     """Return a coordinator for tests of plain reads and writes."""
-    acceptor = KeyAcceptor(replica, Eligibility(replica, lambda: False, str))
+    acceptor = KeyAcceptor(replica, Eligibility(replica, lambda: False, list))
     return Coordinator(
         replica, fallback, limits, acceptor=acceptor, enable_conditional=lambda _: "", **arguments
     )

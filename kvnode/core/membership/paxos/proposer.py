@@ -47,9 +47,8 @@ from kvnode.core.ring.changes import (
     changed,
 )
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
-from kvnode.core.ring.membership import Expel, Regroup, can_decide, check_recovery
+from kvnode.core.ring.membership import Expel, Regroup, can_decide, check_recovery, recovery_advice
 from kvnode.core.ring.topology import Member, Topology
-from kvproto.formatting import abridged
 
 _AGAIN_US = 500_000
 """Microseconds between checks whether a waiting proposal can start. A proposal waits until all
@@ -226,15 +225,6 @@ class Proposer:
         part in conditional calls.
         """
         return [] if can_decide(self._topology, (), self._known_store_ids) else self._voteless()
-
-    def why_recovery_is_needed(self) -> str:
-        """Describe `awaiting_recovery` for an error message, or return "" if it is empty."""
-        if not (members := self.awaiting_recovery()):
-            return ""
-        return (
-            f"{abridged([each.id for each in members])} cannot vote after losing a disk, and the "
-            "other members are no majority; run `kvnode recover`"
-        )
 
     def on_store_id(self, node: NodeNumber, store_id: int) -> None:
         """Record the store id (data directory identity) that a member has reported."""
@@ -495,7 +485,9 @@ class Proposer:
             )
         if can_decide(self._topology, away, store_ids):
             return "the members did not reach agreement on the topology change in time"
-        return self.why_recovery_is_needed() or (
+        if voteless := self.awaiting_recovery():
+            return recovery_advice(voteless)
+        return (
             f"no majority: {', '.join(each.id for each in self._voteless())} cannot vote after "
             f"losing a disk; start {', '.join(away)}, or after a permanent loss run `kvnode "
             f"recover --lost {','.join(away)}`"

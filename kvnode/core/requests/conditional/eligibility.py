@@ -12,22 +12,23 @@ run. A new process therefore takes no part until it has met all members, or has 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.topology import Member
 
 
 class Eligibility:
     """Whether this replica may answer ACCEPT and PREPARE."""
 
-    __slots__ = ("_awaits_peers", "_replica", "why_recovery_is_needed")
+    __slots__ = ("_awaits_peers", "_replica", "awaiting_recovery")
 
     def __init__(
         self,
         replica: Replica,
         awaits_peers: Callable[[], bool],
-        why_recovery_is_needed: Callable[[], str],
+        awaiting_recovery: Callable[[], Sequence[Member]],
     ) -> None:
         """Create the checks.
 
@@ -35,11 +36,12 @@ class Eligibility:
             replica: This replica.
             awaits_peers: Returns whether the process has only just started, and a member may yet
                 report that its store is outdated.
-            why_recovery_is_needed: Returns why no epoch can name a new store id, or "".
+            awaiting_recovery: Returns the members that cannot be acceptors until an operator runs
+                a recovery.
         """
         self._replica = replica
         self._awaits_peers = awaits_peers
-        self.why_recovery_is_needed = why_recovery_is_needed
+        self.awaiting_recovery = awaiting_recovery
 
     def can_accept(self) -> bool:
         """Return whether this replica has kept all promises that it made in the current epoch."""

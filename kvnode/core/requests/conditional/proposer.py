@@ -66,8 +66,9 @@ from kvnode.core.requests.conditional.remnants import (
 )
 from kvnode.core.requests.conditional.round import Call, Phase, Round
 from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.ring.membership import recovery_advice
 from kvnode.core.ring.quorums import Quorum
-from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.topology import Keyspace, Member
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Record
@@ -151,7 +152,7 @@ class KeyProposer:
         self._enable = enable
         self._restart = restart
         self._quorums: dict[tuple[Partition, str], tuple[Quorum, ...]] = {}
-        self.queues = KeyQueues(env, acceptor.eligibility.why_recovery_is_needed)
+        self.queues = KeyQueues(env)
         self.stats = ProposerStats()
 
     # ---- operations ----------------------------------------------------------------------
@@ -161,10 +162,20 @@ class KeyProposer:
         assert isinstance(write.operation, Conditional)
         if self._replica.refusal(is_delete=not write.operation.adds_data, write=write) is not None:
             return no_space(self._limits)
+        voteless = self._acceptor.eligibility.awaiting_recovery()
+        if voteless and self._needs_votes_of(voteless, write):
+            return ErrorCode.UNAVAILABLE, recovery_advice(voteless)
         if not self._may_propose(write.key, write.keyspace):
-            why = self._acceptor.eligibility.why_recovery_is_needed()
-            return ErrorCode.UNAVAILABLE, why or "the replica that was asked is still catching up"
+            return ErrorCode.UNAVAILABLE, "the replica that was asked is still catching up"
         return None
+
+    def _needs_votes_of(self, members: Sequence[Member], write: ClientWrite) -> bool:
+        """Return whether an operation cannot be decided without these members."""
+        if not self._replica.topology.has_conditional_writes:
+            return True  # Enabling them is a topology change.
+        numbers = {each.number for each in members}
+        quorums = self._quorums_of(self._replica.trees.partition_of(write.key), write.keyspace)
+        return any(sum(node not in numbers for node in nodes) < size for nodes, size in quorums)
 
     def submit(self, origin: int, write: ClientWrite) -> None:
         """Queue an operation for which `obstacle` has returned None."""

@@ -8,7 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from kvnode.core.base.timer_wheel import TimerWheel, at_common_instant
@@ -56,11 +56,10 @@ class Environment(Protocol):
 class KeyQueues:
     """Holds the waiting operations of every key, and answers them."""
 
-    __slots__ = ("_env", "_keys", "_wheel", "_why_recovery_is_needed", "ready", "rounds", "waiting")
+    __slots__ = ("_env", "_keys", "_wheel", "ready", "rounds", "waiting")
 
-    def __init__(self, env: Environment, why_recovery_is_needed: Callable[[], str]) -> None:
+    def __init__(self, env: Environment) -> None:
         self._env = env
-        self._why_recovery_is_needed = why_recovery_is_needed
         self._keys: dict[StorageKey, Round] = {}
         self._wheel = TimerWheel()
         self.rounds: dict[int, Round] = {}
@@ -152,7 +151,7 @@ class KeyQueues:
         """Fail the operations of a key whose deadlines have passed."""
         for call in round_.calls:
             if self._env.now >= call.write.deadline_us and not call.is_answered:
-                why = self._why_recovery_is_needed() or timeout_reason(round_, topology)
+                why = timeout_reason(round_, topology)
                 self.answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
 
     def give_up(self, round_: Round, why: Reason) -> None:
