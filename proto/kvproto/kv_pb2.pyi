@@ -2847,6 +2847,7 @@ class Status(_message.Message):
     CONFIGURED_FIELD_NUMBER: _builtins.int
     RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     AILMENTS_FIELD_NUMBER: _builtins.int
+    UNPROVEN_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     cluster: _builtins.str
     epoch: _builtins.int
@@ -2914,6 +2915,10 @@ class Status(_message.Message):
     def ailments(self) -> _containers.RepeatedCompositeFieldContainer[Global___Ailment]:
         """What is wrong with the node, apart from `why`. Empty before 0.5.0."""
 
+    @_builtins.property
+    def unproven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partitions that `unproven_partitions` counts. Empty before 0.5.0."""
+
     def __init__(
         self,
         *,
@@ -2948,10 +2953,11 @@ class Status(_message.Message):
         configured: Global___Member | None = ...,
         reserve_bytes: _builtins.int = ...,
         ailments: _abc.Iterable[Global___Ailment] | None = ...,
+        unproven: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "configured", b"configured", "disk_days_left", b"disk_days_left"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "address", b"address", "ailments", b"ailments", "blocked_tombstones", b"blocked_tombstones", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "configured", b"configured", "disk_days_left", b"disk_days_left", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "region", b"region", "region_links", b"region_links", "reserve_bytes", b"reserve_bytes", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "address", b"address", "ailments", b"ailments", "blocked_tombstones", b"blocked_tombstones", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "configured", b"configured", "disk_days_left", b"disk_days_left", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "region", b"region", "region_links", b"region_links", "reserve_bytes", b"reserve_bytes", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven", b"unproven", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_days_left: _TypeAlias = _typing.Literal["disk_days_left"]  # noqa: Y015
     _WhichOneofArgType__disk_days_left: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left"]  # noqa: Y015

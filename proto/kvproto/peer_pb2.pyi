@@ -569,6 +569,7 @@ class Standing(_message.Message):
     VOTER_FIELD_NUMBER: _builtins.int
     JOURNAL_END_FIELD_NUMBER: _builtins.int
     ABSENT_FIELD_NUMBER: _builtins.int
+    UNPROVEN_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """The sender's current epoch."""
     bytes: _builtins.int
@@ -590,6 +591,10 @@ class Standing(_message.Message):
     def absent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The members in memory that the sender has not reached for a long time."""
 
+    @_builtins.property
+    def unproven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partitions in which the sender may be missing acknowledged writes."""
+
     def __init__(
         self,
         *,
@@ -601,10 +606,11 @@ class Standing(_message.Message):
         voter: _builtins.int = ...,
         journal_end: _kv_pb2.JournalEnd | None = ...,
         absent: _abc.Iterable[_builtins.int] | None = ...,
+        unproven: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_end", b"journal_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "bytes", b"bytes", "epoch", b"epoch", "free_bytes", b"free_bytes", "journal_end", b"journal_end", "keeps", b"keeps", "proven", b"proven", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "bytes", b"bytes", "epoch", b"epoch", "free_bytes", b"free_bytes", "journal_end", b"journal_end", "keeps", b"keeps", "proven", b"proven", "unproven", b"unproven", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -186,7 +186,12 @@ def _show(found: kvclient.Transfers) -> None:
         terminal.table(columns, rows, right="partition", headings=headings)
     if len(found.partitions) > len(shown):
         print(f"and {len(found.partitions) - len(shown):,} more")
-    print(_IDLE if found.is_over and not found.is_paused else found)
+    if not found.is_over:
+        print(found)
+    elif found.is_paused:
+        print(f"{_IDLE}; transfers are paused until `kvnode transfers --resume`")
+    else:
+        print(_IDLE)
     for line in found.waits:
         print(line)
 

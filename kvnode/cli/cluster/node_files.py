@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import http.client
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -151,16 +152,23 @@ def _unusable(node: LocalNode, port: int, use: str, error: OSError) -> str:
 
 
 def exit_reason(node: LocalNode) -> str:
-    """Describe a node's death, using the last line that it wrote to standard error."""
+    """Describe a node's exit, using the last lines of its standard error and of its log."""
     try:
-        with node.stderr_file.open("rb") as file:
-            file.seek(max(0, node.stderr_file.stat().st_size - _TAIL_BYTES))
-            lines = file.read().decode("utf-8", "replace").split("\n")
+        messages = _last_lines(node.stderr_file)
     except OSError:
         return f"died; {node.stderr_file} cannot be read"
-    messages = [line.strip() for line in lines if line.strip()]
+    with suppress(OSError):
+        if not messages and any(" removed epoch=" in line for line in _last_lines(node.log)):
+            return "was removed from the cluster, and has stopped"
     return (
         f"died: {messages[-1].removeprefix('kvnode: ').removeprefix('kvnode serve: ')}"
         if messages
         else f"died without an error message; see {node.log}"
     )
+
+
+def _last_lines(path: Path) -> list[str]:
+    with path.open("rb") as file:
+        file.seek(max(0, path.stat().st_size - _TAIL_BYTES))
+        lines = file.read().decode("utf-8", "replace").split("\n")
+    return [line.strip() for line in lines if line.strip()]

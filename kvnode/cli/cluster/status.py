@@ -229,12 +229,14 @@ def placement_notes(known: kv_pb2.Topology | None, nodes: Sequence[Node]) -> lis
     ]
     running = {node.id for node in nodes if node.state not in ("down", "starting", "suspect")}
     live = {member.number for member in topology.members if member.id in running}
-    overlap = ReplicaOverlap.of(topology)
+    reported = {node.id: node.status.unproven for node in nodes if node.status}
+    unproven = {member.number: reported.get(member.id, ()) for member in topology.members}
+    overlap = ReplicaOverlap.of(topology).without(unproven)
     if live and (lost := overlap.unavailable(live)):
         total = terminal.count(topology.partitions, "partition")
         names = [member.id for member in overlap.needed(live)]
-        without = f", without {listed(names)}" if names else ""
-        lines.append(f"no read quorum: {lost:,} of {total}{without}")
+        why = f", without {listed(names)}" if names else f". {overlap.quorum_advice(live)}"
+        lines.append(f"no read quorum: {lost:,} of {total}{why}")
     return lines
 
 

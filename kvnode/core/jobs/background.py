@@ -103,8 +103,9 @@ class Background:
             runner, replica.number, holdings.topology, proposer,
             is_proven=replica.proofs.has_all, keeps=self._keeps, disk_usage=disk_usage,
             journal_end=lambda: JournalEnd(replica.number, replica.journal.id, replica.journal.end),
-            min_free_bytes=limits.reserve_bytes,
+            unproven=lambda: replica.proofs.unproven, min_free_bytes=limits.reserve_bytes,
         )  # fmt: skip
+        replica.proofs.on_marked = self.rebalancer.report_changes
         self.handoff = Handoff(
             runner, hints, limits, fallback, number=replica.number, alarms=replica.alarms
         )

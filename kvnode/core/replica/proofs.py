@@ -19,7 +19,7 @@ stricter proof, which kvnode.core.replica.fences tracks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
@@ -54,6 +54,7 @@ class UnprovenPartitions:
         "_unproven",
         "comparisons",
         "fences",
+        "on_marked",
     )  # fmt: skip
 
     def __init__(self, number: NodeNumber, topology: Topology, store_id: int = 0) -> None:
@@ -73,6 +74,8 @@ class UnprovenPartitions:
         """The cached value of `is_missed`, or None if it must be recomputed."""
         self.comparisons = Comparisons(number, topology)
         self.fences = Fences(number, topology, store_id)
+        self.on_marked: Callable[[], None] = lambda: None
+        """Called when partitions have become unproven."""
 
     @property
     def unproven(self) -> tuple[Partition, ...]:
@@ -161,6 +164,8 @@ class UnprovenPartitions:
             self._compared.pop(partition, None)
         self._is_changed = True
         self._prove()
+        if partitions:
+            self.on_marked()
 
     def terms(self, topology: Topology) -> Iterable[tuple[Partition, int]]:
         """Yield (partition, epoch) for each partition of which this node became a replica after the

@@ -23,6 +23,7 @@ from kvnode.core.ring.keyspaces.region_settings import (
     numbers_fault,
 )
 from kvnode.core.ring.keyspaces.replication_change import altered, cancelled
+from kvnode.core.ring.member_status import Unproven
 from kvnode.core.ring.membership import AddNode as AddNode
 from kvnode.core.ring.membership import MemberChange, MembershipEditor
 from kvnode.core.ring.membership import NameVoter as NameVoter
@@ -108,11 +109,13 @@ def changed(
     *,
     epoch: int | None = None,
     may_split: bool = True,
+    unproven: Unproven | None = None,
 ) -> Topology:
     """Return the next topology, with all these changes applied.
 
     A recovery passes the result's `epoch`, which is otherwise the next one. `may_split` is False
-    while some member runs a version without groups. A cluster that is one group then stays so.
+    while some member runs a version without groups. A cluster that is one group then stays so. The
+    replicas in `unproven` do not count as copies of a lost member's writes.
 
     Raises:
         InvalidChange: A change cannot be applied.
@@ -139,7 +142,7 @@ def changed(
         _check_not_rebalancing(topology, member_changes)
     added = next((change for change in changes if isinstance(change, AddRegion)), None)
     if member_changes:
-        membership = MembershipEditor(following, may_split=may_split)
+        membership = MembershipEditor(following, may_split=may_split, unproven=unproven)
         following = _with_members(
             following, membership, member_changes, epoch, adds_region=bool(added)
         )

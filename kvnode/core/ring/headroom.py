@@ -15,7 +15,7 @@ less time on each operation.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
@@ -29,8 +29,12 @@ from kvnode.core.ring.layout_report import (
     fatal_failures,
     stuck_in_racks,
 )
+from kvnode.core.ring.member_status import Unproven
 from kvnode.core.ring.quorums import Scope, quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, Member, Topology
+from kvnode.core.ring.types import VACANT, PreferenceList
+from kvnode.core.ring.vacancies import under_replicated
+from kvproto.formatting import listed
 
 FULL = 0.8
 """The highest sustainable load, as the fraction of time that a node's main thread is busy.
@@ -45,7 +49,7 @@ class Health(IntEnum):
     HEALTHY = 0
     """All replicas are live."""
     DEGRADED = 1
-    """A replica is down, but the others still form a read quorum."""
+    """A replica is down or unproven, but the others still form a read quorum."""
     UNAVAILABLE = 2
     """Too few replicas are live for a read quorum."""
 
@@ -69,13 +73,28 @@ class ReplicaOverlap:
     """Records which nodes replicate the same partitions. Built once per topology."""
 
     topology: Topology
-    rows: Counter[tuple[int, ...]]
-    """The number of partitions for each distinct preference list."""
+    lists: Sequence[PreferenceList]
+    """The preference list of each partition."""
 
     @classmethod
     def of(cls, topology: Topology) -> ReplicaOverlap:
-        """Count the preference lists of a topology, in O(partitions) time."""
-        return cls(topology, Counter(topology.owner_numbers))
+        """Return the overlap of a topology's preference lists."""
+        return cls(topology, topology.owner_numbers)
+
+    @cached_property
+    def rows(self) -> Counter[PreferenceList]:
+        """The number of partitions for each distinct preference list."""
+        return Counter(self.lists)
+
+    def without(self, unproven: Unproven) -> ReplicaOverlap:
+        """Return the overlap in which unproven replicas are vacant, because reads ignore them."""
+        if not any(unproven.values()):
+            return self
+        lists = [[*row] for row in self.lists]
+        for node, partitions in unproven.items():
+            for row in (lists[each] for each in partitions if node in lists[each]):
+                row[row.index(node)] = VACANT
+        return ReplicaOverlap(self.topology, [tuple(row) for row in lists])
 
     def impacts(self, loads: Mapping[int, float]) -> list[FailureImpact]:
         """Predict the failure of the most critical node and, with several racks, of each rack.
@@ -129,6 +148,19 @@ class ReplicaOverlap:
         nodes = {node for row in health if health[row] is Health.UNAVAILABLE for node in row}
         members = self.topology.members
         return [each for each in members if each.number in nodes and each.number not in live]
+
+    def quorum_advice(self, live: Collection[int]) -> str:
+        """Return how the partitions that have no read quorum can regain one."""
+        if names := listed([each.id for each in self.needed(live)]):
+            return f"Too few of their replicas are up, so reads can fail. Bring back {names}."
+        topology = self.topology
+        if not ReplicaOverlap.of(topology).unavailable(live):
+            return "Reads can fail until the unproven replicas have caught up."
+        if not under_replicated(topology):
+            return "The cluster has too few nodes for a keyspace's r. Add nodes (`kvnode add`)."
+        if topology.is_paused or not (topology.transfers or topology.goals):
+            return "Run `kvnode transfers --resume` to create their missing replicas."
+        return "Reads can fail until rebalancing has created their missing replicas."
 
     def tolerates_any_failure(self, live: Collection[int]) -> bool:
         """Return whether every partition keeps a read quorum, whichever live node fails next."""

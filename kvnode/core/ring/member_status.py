@@ -16,6 +16,9 @@ from kvnode.core.ring.counting import late_in_a_region
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import VACANT, JournalEnd, Member
 
+Unproven = Mapping[int, Collection[int]]
+"""The partitions in which each member may be missing acknowledged writes, by node number."""
+
 
 class MemberStatus(NamedTuple):
     """A member's latest status report: its epoch, the partitions it has caught up on, its disk
@@ -43,6 +46,8 @@ class MemberStatus(NamedTuple):
     """The end of the member's journal, if the member is leaving a cluster with a change feed."""
     absent: frozenset[int] = frozenset()
     """The peers in memory that the member has not reached for so long that they may be expelled."""
+    unproven: frozenset[int] = frozenset()
+    """The partitions in which the member may be missing acknowledged writes."""
 
     @property
     def id(self) -> int:
@@ -65,6 +70,11 @@ class ClusterView:
     """The minimum time in seconds to transfer one partition, estimated from its number of
     records.
     """
+
+    @property
+    def unproven_partitions(self) -> Unproven:
+        """The unproven partitions that each member has last reported."""
+        return {number: status.unproven for number, status in self.statuses.items()}
 
     def is_reporting(self, number: int) -> bool:
         """Return whether a member is reachable and has reported its status."""

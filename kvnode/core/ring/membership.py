@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple, assert_never
@@ -21,6 +21,7 @@ from typing import NamedTuple, assert_never
 from kvnode.core.constants import NODES_MAX
 from kvnode.core.ring.assignment.placement import Splitting
 from kvnode.core.ring.errors import InvalidChange, UnknownName
+from kvnode.core.ring.member_status import Unproven
 from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Member, MemberState, NodeId, RegionState
@@ -160,17 +161,35 @@ def recovery_advice(voteless: Collection[Member]) -> str:
     )
 
 
-def check_recovery(topology: Topology, lost: Collection[str], store_ids: Mapping[int, int]) -> None:
-    """Check that a recovery is necessary.
+def absence_advice(away: Sequence[str]) -> str:
+    """Return what to do if no majority can decide without these unreachable members."""
+    return (
+        f"start {', '.join(away)}, or after a permanent loss run `kvnode recover --lost "
+        f"{','.join(away)}`"
+    )
+
+
+def check_recovery(
+    topology: Topology,
+    lost: Collection[str],
+    store_ids: Mapping[int, int],
+    away: Sequence[str] = (),
+) -> None:
+    """Check that a recovery is necessary. `away` names the unreachable voters.
 
     Raises:
-        InvalidChange: A majority can still decide changes.
+        InvalidChange: A majority can still decide changes, if need be with the members in `away`.
     """
-    if can_decide(topology, lost, store_ids):
+    if not can_decide(topology, lost, store_ids):
+        return
+    if not can_decide(topology, away, store_ids):
         raise InvalidChange(
-            "no recovery is needed, because a majority of the members remains: remove the "
-            "others with `kvnode remove ID --lost`"
+            f"a majority remains only if unreachable members return: {absence_advice(away)}"
         )
+    raise InvalidChange(
+        "no recovery is needed, because a majority of the members remains: remove the "
+        "others with `kvnode remove ID --lost`"
+    )
 
 
 class MembershipEditor:
@@ -190,10 +209,13 @@ class MembershipEditor:
         "only_regroups",
         "splitting",
         "successors",
+        "unproven",
     )  # fmt: skip
 
-    def __init__(self, topology: Topology, *, may_split: bool = True) -> None:
-        """Start with the members of a topology. `may_split` is as for `changes.changed`."""
+    def __init__(
+        self, topology: Topology, *, may_split: bool = True, unproven: Unproven | None = None
+    ) -> None:
+        """Start with the members of a topology. The keywords are as for `changes.changed`."""
         self._members = {member.number: member for member in topology.members}
         self._owners_before = Counter(member.region for member in topology.members if member.owns)
         self._regions = [each.name for each in topology.regions or placed_regions(topology)]
@@ -207,6 +229,7 @@ class MembershipEditor:
         self.only_regroups = True
         """Whether every change so far is a `Regroup`."""
         self.accepts_loss = False
+        self.unproven = unproven or {}
         self.lost: dict[int, Member] = {}
         self.successors: dict[int, int] = {}
         """Maps the number of each member that is being replaced to the number of its

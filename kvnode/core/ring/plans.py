@@ -91,7 +91,9 @@ def plan(
     Raises:
         InvalidChange: The changes are invalid, or a node lacks disk space.
     """
-    after = changed(topology, changes, b"", may_split=may_split) if changes else topology
+    after, unproven = topology, view.unproven_partitions
+    if changes:
+        after = changed(topology, changes, b"", may_split=may_split, unproven=unproven)
     before, ends = _lists_before_and_after(topology, after)
     received = Counter(
         number
@@ -222,7 +224,7 @@ def _warnings(
     names = listed([member.id for member in lost.values()])
     if gone := sum(lost.keys() >= {*owners} - {VACANT} for owners in topology.owner_numbers):
         yield f"{count(gone, 'partition')} will lose every replica"
-    if risky := at_risk(topology, lost):
+    if risky := at_risk(topology, lost, view.unproven_partitions):
         yield f"Writes that only {names} held in {count(len(risky), 'partition')} will be lost"
     if lost:
         yield f"Undelivered hints on {names} will be lost"
@@ -238,18 +240,17 @@ def _warnings(
     yield from _keyspace_change_warnings(after, view)
     if received or len(after.members) > len(topology.members):
         yield from _resulting_layout(topology, after)
-    if not received:
-        return
     yield from _alone_in_their_racks(after, received)
-    if after.is_paused:
-        rows = zip(topology.owner_numbers, after.owner_numbers, strict=True)
-        if lost and any({*now} - {*was, VACANT} for was, now in rows):
+    if after.is_paused and (received or _filling(after)):
+        if lost and any(term.epoch == after.epoch for term in after.terms):
             yield (
                 f"Transfers are paused: the replicas of {names} are replaced now, but nothing else "
                 "moves until `kvnode transfers --resume`"
             )
         else:
             yield "Transfers are paused: nothing moves until `kvnode transfers --resume`"
+    if not received:
+        return
     unreachable = [member for member in after.members if member.number not in view.up]
     for member in unreachable:
         if received[member.number] and not _filling(after):
@@ -316,15 +317,22 @@ def _short_regions(after: Topology) -> Iterator[str]:
 def _short_of_owners(after: Topology) -> Iterator[str]:
     """Yield warnings for keyspaces whose n, r or w exceeds the number of remaining nodes."""
     left = sum(member.owns for member in after.members)
-    largest = max(after.keyspaces, key=lambda each: each.copies)
-    if left < largest.copies:
+    final = {
+        each.name: each.other
+        if each.other and each.stage is TransferStage.FILLING
+        else each.numbers
+        for each in after.keyspaces
+    }
+    largest = max(final, key=lambda name: final[name].n)
+    if left < final[largest].n:
         yield (
-            f"Keyspace {largest.name} has only {left} of its {largest.copies} replicas until "
-            f"you add nodes with `kvnode add`, or run `kvnode keyspace alter {largest.name} "
+            f"Keyspace {largest} has only {left} of its {final[largest].n} replicas until "
+            f"you add nodes with `kvnode add`, or run `kvnode keyspace alter {largest} "
             f"--n {left}`"
         )
     for keyspace in after.keyspaces:
-        short = {flag: need for flag in ("r", "w") if (need := getattr(keyspace, flag)) > left}
+        numbers = final[keyspace.name]
+        short = {flag: need for flag, need in (("r", numbers.r), ("w", numbers.w)) if need > left}
         if not short:
             continue
         what = " and ".join({"r": "reads", "w": "writes"}[flag] for flag in short)

@@ -21,6 +21,7 @@ from kvnode.core.ring.assignment.placement import Splitting
 from kvnode.core.ring.assignment.positions import with_even_positions, with_racks_first
 from kvnode.core.ring.assignment.regions import assign_regions
 from kvnode.core.ring.errors import InvalidChange
+from kvnode.core.ring.member_status import Unproven
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.quorums import Quorum, region_quorums
@@ -67,7 +68,7 @@ def with_targets(topology: Topology, membership: MembershipEditor, epoch: int) -
             wanted = [refill(owners, ()) for owners in wanted]
         if membership.lost:
             if not membership.accepts_loss:
-                _check_losses(topology, membership.lost)
+                _check_losses(topology, membership.lost, membership.unproven)
             terms |= _replace_lost(lists, membership.lost, wanted, refill)
         _set_targets(lists, wanted, membership)
     return lists.built(
@@ -183,42 +184,53 @@ def _set_targets(
 # --- lost replicas --------------------------------------------------------------------------------
 
 
-def at_risk(topology: Topology, lost: Mapping[int, Member]) -> list[int]:
+def at_risk(topology: Topology, lost: Mapping[int, Member], unproven: Unproven) -> list[int]:
     """Return the partitions in which the lost members may have held every copy of a write.
 
-    An acknowledged write is on w owners or on a majority in one region, and pending replicas may
-    not have it yet.
+    An acknowledged write is on w owners or on a majority in one region. Pending replicas may not
+    have it yet, and unproven ones may have lost it.
     """
     return [
         partition
         for partition, owners in enumerate(topology.owner_numbers)
-        if any(number in lost for number in owners) and _is_at_risk(topology, partition, lost)
+        if any(number in lost for number in owners)
+        and _is_at_risk(topology, partition, lost, unproven)
     ]
 
 
-def _check_losses(topology: Topology, lost: Mapping[int, Member]) -> None:
+def _check_losses(topology: Topology, lost: Mapping[int, Member], unproven: Unproven) -> None:
     """Check that other nodes have every acknowledged write of the lost members.
 
     Raises:
         InvalidChange: Some writes may exist only on them.
     """
-    if risky := at_risk(topology, lost):
+    if risky := at_risk(topology, lost, unproven):
         names = listed([member.id for member in lost.values()])
         more = f" and {len(risky) - _NAMED_MAX:,} more" if len(risky) > _NAMED_MAX else ""
         where = ", ".join(map(str, risky[:_NAMED_MAX])) + more
+        behind = [
+            member.id
+            for member in topology.members
+            if member.number not in lost
+            and any(each in unproven.get(member.number, ()) for each in risky)
+        ]
+        cause = f", where {listed(behind)} may be missing data" if behind else ""
         raise InvalidChange(
-            f"{names} may have held the only copies of some writes, in partitions {where}: "
+            f"{names} may have held the only copies of some writes, in partitions {where}{cause}: "
             "start any of these nodes that still can, or accept losing those writes with "
             "--accept-loss"
         )
 
 
-def _is_at_risk(topology: Topology, partition: int, lost: Mapping[int, Member]) -> bool:
+def _is_at_risk(
+    topology: Topology, partition: int, lost: Mapping[int, Member], unproven: Unproven
+) -> bool:
     owners = topology.owner_numbers[partition]
     # A promoted owner has all the data of its current position.
     promoted = topology.promoted(partition)
     pending = [each for each in topology.pending_replicas(partition) if each not in promoted]
-    unsure = {VACANT, *lost, *pending}
+    behind = [each for each in owners if partition in unproven.get(each, ())]
+    unsure = {VACANT, *lost, *pending, *behind}
     quorums = [Quorum(owners[: keyspace.n], keyspace.w) for keyspace in topology.keyspaces]
     regional = region_quorums(topology, owners)
     for region in topology.regions:

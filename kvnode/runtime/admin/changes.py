@@ -162,6 +162,9 @@ class ChangeCalls:
         except InvalidChange as exc:
             await context.abort(_CODES[ProposalResult.IMPOSSIBLE], str(exc))
             raise
+        warnings = [*planned.warnings, *(text for each in joining for text in each.warnings)]
+        if changes and (why := self._node.proposer.why_undecidable(changes)):
+            warnings.append(f"The change cannot be made now: {why}")
         store = Tuning(block_cache=self._node.limits.block_cache_bytes)
         answer = kv_pb2.TopologyPlan(
             epoch=planned.epoch,
@@ -172,7 +175,7 @@ class ChangeCalls:
             seconds_idle=planned.seconds_idle,
             seconds_busy=planned.seconds_busy,
             memory_bytes=store.memory if planned.copies else 0,
-            warnings=[*planned.warnings, *(text for each in joining for text in each.warnings)],
+            warnings=warnings,
             waiting=waiting(topology, view),
         )
         return answer.SerializeToString()

@@ -72,7 +72,8 @@ def decode_ballot(message: peer_pb2.Ballot) -> Ballot:
 
 def encode_status(status: MemberStatus) -> peer_pb2.Standing:
     """Convert a status report to its protobuf message."""
-    fields = status._asdict() | {"proven": sorted(status.proven), "absent": sorted(status.absent)}
+    fields = status._asdict()
+    fields |= {name: sorted(fields[name]) for name in ("proven", "absent", "unproven")}
     if status.journal_end is not None:
         fields["journal_end"] = status.journal_end._asdict()
     return peer_pb2.Standing(**fields)
@@ -90,4 +91,5 @@ def decode_status(message: peer_pb2.Standing) -> MemberStatus:
         message.voter,
         JournalEnd(end.number, end.journal_id, end.position) if end.number else None,
         frozenset(message.absent),
+        frozenset(message.unproven),
     )

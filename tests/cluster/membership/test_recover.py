@@ -78,3 +78,24 @@ def test_every_report_names_recover_after_one_of_two_members_lost_its_disk(clust
         assert nodes.run("recover", "--yes")[0] == 0
         assert db.next_number("orders") == first + 1
         assert "recover" not in nodes.run("status")[1]
+
+
+def test_dead_node_is_not_removed_while_a_wiped_one_needs_its_data(cluster):
+    nodes = cluster(4, settings=NO_SUSPICION)
+    with nodes.client("n2") as db:
+        db.create_keyspace("pairs", n=2)
+        pairs = db.keyspace("pairs")
+        pairs.put_many(dict.fromkeys(KEYS, b"v"))
+        nodes.kill("n3")
+        nodes.kill("n1")
+        rmtree(nodes.store("n1"))
+        nodes.start("n1")
+        until(lambda: "no read quorum" in nodes.run("status")[1], what="the lost quorum")
+        status, printed = nodes.run("remove", "n3", "--lost", "--yes")
+        assert (status, "n1 may be missing data" in printed) == (2, True), printed
+        assert "`kvnode recover --lost n3`" in nodes.run("recover", "--yes")[1]
+        assert "Writes that only n3 held" in nodes.run("plan", "recover", "--lost", "n3")[1]
+
+        nodes.start("n3")
+        assert nodes.run("wait-converged")[0] == 0
+        assert pairs.get_many(KEYS) == [b"v"] * len(KEYS)

@@ -45,7 +45,7 @@ def _dropping_a_hint() -> Sequence[Place]:
 def _removing_nodes() -> Sequence[Place]:
     """A majority of one region's replicas is removed as lost without the operator's consent."""
 
-    def broken(topology, partition, lost) -> bool:
+    def broken(topology, partition, lost, _unproven) -> bool:
         return len({*topology.owner_numbers[partition]} & {*lost}) >= topology.keyspaces[0].w
 
     return [(targets, "_is_at_risk", broken)]

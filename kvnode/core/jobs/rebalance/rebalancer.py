@@ -8,7 +8,7 @@ does not grow with the cluster.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from typing import NamedTuple
 
 from kvnode.core.jobs.rebalance.driver import RebalanceDriver
@@ -24,7 +24,9 @@ from kvnode.core.tasks.service import Service
 from kvnode.core.tasks.steps import NEVER, Sleep, Steps
 
 _POLL_US = 200_000
-"""Microseconds between checks whether this member's status has changed, during rebalancing."""
+"""Microseconds between checks whether this member's status has changed, during rebalancing or
+while it is unproven.
+"""
 _REPORT_US = 1_000_000
 """During rebalancing, an unchanged status report is resent after this many microseconds, in case
 the previous one was lost.
@@ -70,6 +72,7 @@ class Rebalancer(Service):
         proposer: Proposer,
         *,
         is_proven: Callable[[Partition], bool],
+        unproven: Callable[[], Iterable[Partition]],
         keeps: Callable[[], bool],
         journal_end: Callable[[], JournalEnd],
         disk_usage: Callable[[], DiskUsage],
@@ -83,6 +86,7 @@ class Rebalancer(Service):
             topology: Returns the current topology.
             proposer: The proposer that gets steps decided.
             is_proven: Returns whether this node has caught up on a partition.
+            unproven: Returns the partitions in which this node may be missing writes.
             keeps: Returns whether this node holds data for keys that it does not own.
             journal_end: Returns the synced end of this node's journal.
             disk_usage: Returns the disk usage. It is called at most a few times a second.
@@ -95,6 +99,7 @@ class Rebalancer(Service):
         self._to_catch_up = partitions_to_catch_up(self._topology, number)
         self._proposer = proposer
         self._is_proven = is_proven
+        self._unproven = unproven
         self._keeps = keeps
         self._journal_end = journal_end
         self._leave_at: int | None = None
@@ -124,8 +129,7 @@ class Rebalancer(Service):
         # Cache the partitions on which this node must report its catch-up progress, because the
         # list is needed several times a second.
         self._to_catch_up = partitions_to_catch_up(topology, self._number)
-        self._poll_at = Instant(0)
-        self.wake()
+        self.report_changes()
         gone = [number for number in self._statuses if topology.by_number(number) is None]
         for number in gone:
             del self._statuses[number]
@@ -145,13 +149,18 @@ class Rebalancer(Service):
     def on_status(self, sender: NodeNumber, status: MemberStatus) -> None:
         """Record a member's status report."""
         self._statuses[sender] = status
-        self._proposer.on_store_id(sender, status.voter)
+        self._proposer.on_status(sender, status)
 
     def report_absent(self, absent: frozenset[NodeNumber]) -> None:
         """Set `MemberStatus.absent`, and report a change at once."""
         if absent != self._absent:
-            self._absent, self._poll_at = absent, Instant(0)
-            self.wake()
+            self._absent = absent
+            self.report_changes()
+
+    def report_changes(self) -> None:
+        """Check at once whether this member's status has changed, and if so, report it."""
+        self._poll_at = Instant(0)
+        self.wake()
 
     def run(self) -> Steps[None]:
         """Send the status reports, and propose the rebalancing steps that fall to this member."""
@@ -176,7 +185,8 @@ class Rebalancer(Service):
         return status._replace(keeps=now < self._leave_at, journal_end=self._journal_end())
 
     def _report(self, now: Instant, out: Outbox) -> None:
-        topology, is_busy = self._topology, is_moving(self._topology)
+        topology, unproven = self._topology, frozenset(self._unproven())
+        is_busy = is_moving(topology) or bool(unproven)
         self._poll_at = Instant(now + (_POLL_US if is_busy else _QUIET_US))
         if topology.is_planned:
             return
@@ -189,9 +199,10 @@ class Rebalancer(Service):
             keeps=self._keeps(),
             voter=self._proposer.voting_id,
             absent=self._absent,
+            unproven=unproven,
         )
         status = self._with_journal(status, now)
-        self._statuses[self._number] = status
+        self.on_status(self._number, status)
         news = status._replace(**_NO_USAGE)
         if now < self._report_at and self._reported == news:
             return

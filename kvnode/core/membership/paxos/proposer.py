@@ -47,7 +47,15 @@ from kvnode.core.ring.changes import (
     changed,
 )
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
-from kvnode.core.ring.membership import Expel, Regroup, can_decide, check_recovery, recovery_advice
+from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.ring.membership import (
+    Expel,
+    Regroup,
+    absence_advice,
+    can_decide,
+    check_recovery,
+    recovery_advice,
+)
 from kvnode.core.ring.topology import Member, Topology
 
 _AGAIN_US = 500_000
@@ -108,6 +116,7 @@ class Proposer:
         "_round",
         "_store_ids",
         "_topology",
+        "_unproven",
         "recovery",
         "voter",
     )  # fmt: skip
@@ -157,6 +166,8 @@ class Proposer:
         """The members with which this process has completed a handshake."""
         self._store_ids: dict[NodeNumber, int] = {}
         """The store id (data directory identity) that each member last reported."""
+        self._unproven: dict[int, Collection[int]] = {}
+        """The unproven partitions that each member last reported."""
         self._naming_at: Instant | None = None
         self._now = Instant(0)
         self._plan_naming()
@@ -190,7 +201,7 @@ class Proposer:
         changes = with_recovery(changes, self._topology, self._known_store_ids)
         if is_recovery(changes):
             check_names(changes, self._topology, self._number, self._near)
-            check_recovery(self._topology, lost_in(changes), self._known_store_ids)
+            check_recovery(self._topology, lost_in(changes), self._known_store_ids, self._away())
 
     @property
     def may_split(self) -> bool:
@@ -226,9 +237,25 @@ class Proposer:
         """
         return [] if can_decide(self._topology, (), self._known_store_ids) else self._voteless()
 
-    def on_store_id(self, node: NodeNumber, store_id: int) -> None:
-        """Record the store id (data directory identity) that a member has reported."""
-        self._store_ids[node] = store_id
+    def why_undecidable(self, changes: Sequence[Change]) -> str:
+        """Return why these changes lack a majority among the reachable members, or ""."""
+        voters, away, store_ids = self._voters, self._away(), self._known_store_ids
+        changes = with_recovery(changes, self._topology, store_ids)
+        if is_recovery(changes) or can_decide(self._topology, away, store_ids):
+            return ""
+        reached, need = len(voters) - len(away), len(voters) // 2 + 1
+        if reached < need:
+            why = f"{reached} of {len(voters)} members are reachable, {need} are needed"
+        elif voteless := self.awaiting_recovery():
+            return recovery_advice(voteless)
+        else:
+            why = f"{', '.join(x.id for x in self._voteless())} cannot vote after losing a disk"
+        return f"no majority: {why}; {absence_advice(away)}"
+
+    def on_status(self, node: NodeNumber, status: MemberStatus) -> None:
+        """Record the store id and the unproven partitions that a member has reported."""
+        self._store_ids[node] = status.voter
+        self._unproven[node] = status.unproven
 
     def reset(self, store_id: int, batch: WriteBatch) -> None:
         """Adopt a new store id (data directory identity), because Paxos promises may have been
@@ -264,6 +291,7 @@ class Proposer:
         self._store_ids = {
             node: store_id for node, store_id in self._store_ids.items() if node in members
         }
+        self._unproven = {node: each for node, each in self._unproven.items() if node in members}
         self._attempt = None
         self._backoff.on_decided()
         self._overtaken = 0
@@ -405,10 +433,15 @@ class Proposer:
         Raises:
             InvalidChange: The changes cannot be applied to the current topology.
         """
+        # Once a voter may have accepted the proposal, the members' reports must not refuse it.
         if not proposal.is_proposed:
             self._check_regrouping(proposal.changes)
         return proposal.following or changed(
-            self._topology, proposal.changes, proposal.id, may_split=self.may_split
+            self._topology,
+            proposal.changes,
+            proposal.id,
+            may_split=self.may_split,
+            unproven=None if proposal.is_proposed else self._unproven,
         )
 
     def _on_answer(self, sender: NodeNumber, ballot: Ballot, out: Outbox) -> None:
@@ -471,27 +504,12 @@ class Proposer:
                 ProposalResult.UNCERTAIN,
                 why="the members did not confirm the change in time; it may still be applied",
             )
-        if obstacle := self._obstacle_to(proposal):
-            return ProposalOutcome(ProposalResult.UNAVAILABLE, why=obstacle)
-        return ProposalOutcome(ProposalResult.UNAVAILABLE, why=self._why_undecided())
-
-    def _why_undecided(self) -> str:
-        voters, store_ids = self._voters, self._known_store_ids
-        away = [member.id for member in voters if not self._is_near(member)]
-        reached, need = len(voters) - len(away), len(voters) // 2 + 1
-        if reached < need:
-            return (
-                f"no majority: {reached} of {len(voters)} members are reachable, {need} are needed"
-            )
-        if can_decide(self._topology, away, store_ids):
-            return "the members did not reach agreement on the topology change in time"
-        if voteless := self.awaiting_recovery():
-            return recovery_advice(voteless)
-        return (
-            f"no majority: {', '.join(each.id for each in self._voteless())} cannot vote after "
-            f"losing a disk; start {', '.join(away)}, or after a permanent loss run `kvnode "
-            f"recover --lost {','.join(away)}`"
+        why = (
+            self._obstacle_to(proposal)
+            or self.why_undecidable(proposal.changes)
+            or "the members did not reach agreement on the topology change in time"
         )
+        return ProposalOutcome(ProposalResult.UNAVAILABLE, why=why)
 
     # ---- members -------------------------------------------------------------------------
 
@@ -514,8 +532,10 @@ class Proposer:
     def _are_most(self, nodes: set[NodeNumber]) -> bool:
         return 2 * len(nodes) > len(self._voters)
 
-    def _is_near(self, member: Member) -> bool:
-        return member.number == self._number or member.number in self._near
+    def _away(self) -> list[str]:
+        """Return the ids of the voters that are unreachable."""
+        others = (each for each in self._voters if each.number != self._number)
+        return [each.id for each in others if each.number not in self._near]
 
     def _obstacle_to(self, proposal: Proposal) -> str:
         if any(isinstance(change, EnableConditionalWrites | Expel) for change in proposal.changes):

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.headroom import FULL
 from kvnode.core.ring.layout_report import RACK_ADVICE
+from kvnode.core.ring.membership import can_decide
 from kvnode.core.ring.topology import Member
 from kvnode.core.ring.types import VACANT
 from kvnode.core.ring.vacancies import under_replicated
@@ -104,7 +105,7 @@ def _next_failure(cluster: ClusterSnapshot) -> str:
     if not impact.busiest:
         return f"If {name} fails, no node is left."
     # The busiest node is not always the one that a read quorum depends on.
-    if not cluster.overlap.tolerates_any_failure(cluster.online):
+    if not cluster.readable.tolerates_any_failure(cluster.online):
         return "One more node failure can make some keys unavailable."
     if impact.load > FULL:
         return f"If {name} fails, the other nodes will be overloaded."
@@ -118,17 +119,15 @@ def _client_impact(cluster: ClusterSnapshot) -> Iterator[Finding]:
     if cluster.unavailable:
         total = count(cluster.topology.partitions, "partition")
         what = f"{count(cluster.unavailable)} of {total} have no read quorum"
-        if names := listed([each.id for each in cluster.overlap.needed(cluster.online)]):
-            todo = f"Too few of their replicas are up, so reads can fail. Bring back {names}."
-        else:
-            todo = "The cluster has too few nodes for a keyspace's r. Add nodes (`kvnode add`)."
-        yield Finding(Urgency.NOW, what, todo)
+        yield Finding(Urgency.NOW, what, cluster.readable.quorum_advice(cluster.online))
     rates = OperationRates.together(cluster.work.values())
     failed = rates.failures
     if rates.per_s and sum(failed.values()) > _FAILING * rates.per_s:
         error = max(failed, key=lambda outcome: failed[outcome])
         share = f"{sum(failed.values()) / rates.per_s:.0%}"
         todo = _ADVICE.get(error, "Search the nodes' logs for lines that contain `alarm`.")
+        if todo == _START_NODES and not cluster.offline:
+            todo = "No node is down. The other findings or the clients' errors name the cause."
         what = f"{share} of operations are failing, mostly with '{error.replace('_', ' ')}'"
         yield Finding(Urgency.NOW, what, todo)
 
@@ -166,9 +165,14 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
         covered = covered.replace("its", "their")
         yield Finding(Urgency.SOON, f"{_names_are(down)} down", covered + _START_NODES)
         down = []
+    voteless = ailments.nodes_with(ailments.LOST_VOTE, [x.status for x in cluster.living.values()])
+    has_majority = can_decide(cluster.topology, {*voteless, *(each.id for each in down)}, {})
     for member in down:
-        replace = f"kvnode replace {member.id} NEW HOST:PORT --lost"
-        todo = f"{_how_to_start(member)} Only if its disk is permanently lost, run `{replace}`."
+        command = f"kvnode replace {member.id} NEW HOST:PORT --lost"
+        if not has_majority:
+            command = f"kvnode recover --lost {','.join(each.id for each in down)}"
+        lost = "its disk is" if has_majority or len(down) == 1 else "all these nodes are"
+        todo = f"{_how_to_start(member)} Only if {lost} permanently lost, run `{command}`."
         yield Finding(Urgency.SOON, f"{member.id} is down", covered + todo)
     for member in cluster.members_in(SILENT):
         if (reach := cluster.seeing(member, "up")) and (cut := cluster.seeing(member, "down")):

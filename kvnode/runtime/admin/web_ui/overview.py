@@ -189,9 +189,8 @@ def _impact(topology: Topology, impact: FailureImpact) -> Json:
 
 def _groups(cluster: ClusterSnapshot) -> list[Json]:
     """Describe each placement group by its nodes and the health of its worst partition."""
-    health = cluster.overlap.health(cluster.online, cluster.topology.keyspaces)
     worst: dict[NodeNumber, Health] = {}
-    for row, state in health.items():
+    for row, state in {*zip(cluster.topology.owner_numbers, cluster.health, strict=True)}:
         for node in row:
             worst[node] = max(state, worst.get(node, state))
     return [
@@ -267,7 +266,7 @@ def _node(cluster: ClusterSnapshot, member: Member) -> Json:
 
 def _partitions(cluster: ClusterSnapshot, keyspaces: Iterable[Keyspace]) -> Json:
     """Count the healthy, degraded and unavailable partitions of some keyspaces."""
-    counts = cluster.overlap.partitions_by_health(cluster.online, keyspaces)
+    counts = cluster.readable.partitions_by_health(cluster.online, keyspaces)
     return {"total": counts.total()} | {health.name.lower(): counts[health] for health in Health}
 
 
@@ -401,9 +400,7 @@ def _ring_health(cluster: ClusterSnapshot) -> str:
     """Return one letter per ring sector for its worst partition: h(ealthy), d(egraded),
     u(navailable).
     """
-    by_row = cluster.overlap.health(cluster.online, cluster.topology.keyspaces)
-    health = [by_row[row] for row in cluster.topology.owner_numbers]
-    step = _sector_size(cluster.topology)
+    health, step = cluster.health, _sector_size(cluster.topology)
     return "".join("hdu"[max(health[at : at + step])] for at in range(0, len(health), step))
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from kvnode.core.messages.events import NodeNumber
-from kvnode.core.ring.headroom import FailureImpact, ReplicaOverlap
+from kvnode.core.ring.headroom import FailureImpact, Health, ReplicaOverlap
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.runtime.clients.latencies import BOUNDS_US
 from kvproto import page_pb2, reachability
@@ -115,9 +115,21 @@ class ClusterSnapshot:
         return self.states.keys() - {member.number for member in self.offline}
 
     @cached_property
+    def readable(self) -> ReplicaOverlap:
+        """The overlap of the replicas that count in reads while they are online."""
+        statuses = self.living.items()
+        return self.overlap.without({number: work.status.unproven for number, work in statuses})
+
+    @cached_property
+    def health(self) -> list[Health]:
+        """The health of each partition, in its worst keyspace."""
+        by_row = self.readable.health(self.online, self.topology.keyspaces)
+        return [by_row[row] for row in self.readable.lists]
+
+    @cached_property
     def unavailable(self) -> int:
         """The number of partitions that have no read quorum in at least one keyspace."""
-        return self.overlap.unavailable(self.online)
+        return self.readable.unavailable(self.online)
 
     @cached_property
     def work(self) -> dict[str, OperationRates]:

@@ -21,7 +21,7 @@ from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.membership import SteerTransfers, TransferAction
 from kvnode.core.ring.plans import NodePlan, Plan, plan
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
-from tests.support.core.topologies import born, born_in_regions, seen
+from tests.support.core.topologies import born, born_in_regions, seen, settled
 
 GB = 10**9
 
@@ -147,6 +147,35 @@ def test_paused_plan_says_whether_any_replica_is_created_now() -> None:
         warnings = plan(paused, [RemoveNode("n5", lost=is_lost)], view(paused)).warnings
         (pause,) = [each for each in warnings if "--resume" in each]
         assert ("n5 are replaced now" in pause) == is_lost
+
+
+def test_paused_plan_says_so_while_n_changes() -> None:
+    paused = changed(born(), [SteerTransfers(TransferAction.PAUSE)], b"")
+    assert any("nothing moves" in each for each in alter(paused, n=2).warnings)
+    raising = changed(paused, [AlterKeyspace("default", {"n": 4})], b"")
+    warnings = plan(raising, [RemoveNode("n5", lost=True)], view(raising)).warnings
+    assert any("n5 are replaced now" in each for each in warnings)
+
+
+def test_plan_that_lowers_n_to_the_remaining_nodes_reports_no_shortage() -> None:
+    alone = settled(born(3), Recover(("n2", "n3")))
+    assert [each for each in alter(alone, n=1).warnings if "Keyspace default" in each] == []
+
+
+def test_unproven_replica_is_no_copy_of_a_lost_members_writes() -> None:
+    topology, known = born(), view(born())
+    shared = [at for at, owners in enumerate(topology.owner_numbers) if {1, 3} <= {*owners}]
+    others = [at for at in topology.partitions_of(1) if at not in shared]
+
+    def planned(unproven, change):
+        status = known.statuses[1]._replace(unproven=frozenset(unproven))
+        return plan(topology, [change], replace(known, statuses={**known.statuses, 1: status}))
+
+    assert "Writes" not in planned(others, RemoveNode("n3", lost=True)).warnings[0]
+    with pytest.raises(InvalidChange, match=f"partitions {shared[0]}, where n1 may be missing"):
+        planned(shared[:1], RemoveNode("n3", lost=True))
+    (warning, *_) = planned(shared, Recover(("n3",))).warnings
+    assert warning == f"Writes that only n3 held in {len(shared)} partitions will be lost"
 
 
 def test_plan_names_unreachable_nodes() -> None:

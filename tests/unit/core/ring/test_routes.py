@@ -122,7 +122,7 @@ def test_trade_starts_only_while_every_owner_is_reachable():
 def test_promoted_owner_counts_as_a_copy_when_another_owner_is_lost():
     topology, partition = trading()
     assert topology.promoted(partition) == topology.pending_replicas(partition) == (2,)
-    assert at_risk(topology, {3: topology.by_number(3)}) == []
+    assert at_risk(topology, {3: topology.by_number(3)}, {}) == []
 
 
 def test_promoted_owner_becomes_a_new_replica_if_the_longer_keyspace_is_dropped():

@@ -29,7 +29,8 @@ class Members:
         self.topology = topology
         self.proposed: list[Topology] = []
         self.voting_id = 0
-        self.on_store_id = lambda _node, _life: None
+        self.on_status = lambda _node, _status: None
+        self.unproven: list[int] = []
         self.propose = self.proposed.append
 
 
@@ -43,6 +44,7 @@ def mover(
         lambda: members.topology,
         members,
         is_proven=is_proven,
+        unproven=lambda: members.unproven,
         keeps=lambda: False,
         journal_end=lambda: JournalEnd(number, 5, 99),
         disk_usage=lambda: DiskUsage(7, 10**12),
@@ -86,6 +88,17 @@ def test_new_topology_or_reachable_member_is_sent_a_report_at_once() -> None:
     members.topology = GROWING
     moving.on_topology(frozenset())
     assert [status.epoch for status in told(moving, 2)] == [GROWING.epoch]
+
+
+def test_member_reports_promptly_that_it_is_unproven_and_that_it_has_caught_up() -> None:
+    moving, members = mover(initial_topology(3))
+    told(moving, 0)
+    members.unproven = [3, 5]
+    moving.report_changes()
+    (status,) = told(moving, 1)
+    assert decode_status(encode_status(status)).unproven == {3, 5}
+    members.unproven = []
+    assert [status.unproven for status in told(moving, 300)] == [frozenset()]
 
 
 def leaving(feed_s: int) -> Topology:

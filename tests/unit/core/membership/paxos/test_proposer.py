@@ -17,8 +17,10 @@ from kvnode.core.ring.changes import (
     DropKeyspace,
     EnableConditionalWrites,
     FlushKeyspaces,
+    InvalidChange,
     Recover,
     RemoveNode,
+    ReplaceNode,
 )
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import Regroup
@@ -106,8 +108,34 @@ def test_minority_changes_nothing_and_reports_how_many_members_are_reachable() -
     outcomes = propose(cluster, 1, b"id", CARTS)
     cluster.advance(6)
     assert [one.result for one in outcomes] == [ProposalResult.UNAVAILABLE]
-    assert outcomes[0].why == "no majority: 2 of 5 members are reachable, 3 are needed"
+    assert outcomes[0].why.startswith("no majority: 2 of 5 members are reachable, 3 are needed")
+    assert "`kvnode recover --lost n3,n4,n5`" in outcomes[0].why
     assert cluster.topology.epoch == 1
+
+
+def test_member_is_not_given_up_while_a_wiped_replica_needs_its_data() -> None:
+    cluster = Cluster(5)
+    cluster.advance(15)
+    cluster.stop(3)
+    cluster.restart(1, is_wiped=True)
+    cluster.advance(3)
+    for number, change in enumerate(
+        [RemoveNode("n3", lost=True), ReplaceNode("n3", "n6", "a:6", lost=True)], 1
+    ):
+        outcomes = propose(cluster, number, bytes([number]), change)
+        cluster.advance(1)
+        assert [one.result for one in outcomes] == [ProposalResult.IMPOSSIBLE]
+        assert "n1 may be missing data" in outcomes[0].why
+    outcomes = propose(cluster, 2, b"id", RemoveNode("n3", lost=True, accepts_loss=True))
+    cluster.advance(1)
+    assert [one.result for one in outcomes] == [ProposalResult.MADE]
+
+
+def test_recovery_that_omits_an_unreachable_member_is_told_to_name_it() -> None:
+    cluster = voting_cluster(5)
+    cluster.stop(3, 4, 5)
+    with pytest.raises(InvalidChange, match="recover --lost n3,n4,n5"):
+        cluster[1].node.proposer.check([Recover(("n3",))])
 
 
 def test_just_restarted_member_delays_its_vote_so_peers_can_detect_a_stale_store() -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.ring.changes import AddNode, RemoveNode, changed
+from kvnode.core.ring.changes import AddNode, Recover, RemoveNode, changed
 from kvnode.core.ring.headroom import ReplicaOverlap
 from kvnode.core.ring.membership import SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Topology
@@ -94,6 +94,34 @@ def test_unavailable_partitions_are_listed_first_with_the_missing_nodes():
     assert headline(cluster, [first, *others])[1] == "Keys are unavailable"
 
 
+def test_unproven_replicas_do_not_count_towards_a_read_quorum():
+    wiped = work("n1", state="unproven", unproven=[0, 1, 2])
+    assert snapshot(wiped, *healthy(3)[1:]).unavailable == 0
+    first = findings(snapshot(wiped, work("n2"), DOWN))[0]
+    assert (first.what, "n3" in first.todo) == ("3 of 16 partitions have no read quorum", True)
+    first = findings(snapshot(wiped, work("n2", state="unproven", unproven=[2, 3]), work("n3")))[0]
+    assert (first.what[:7], "caught up" in first.todo) == ("1 of 16", True)
+
+
+def test_quorum_that_a_pause_withholds_needs_no_further_node():
+    few = settled(born(3), Recover(("n2", "n3")))
+    known = changed(few, [AddNode("n4", "a:4"), SteerTransfers(TransferAction.PAUSE)], b"")
+    responses = {each.number: work(each.id) for each in known.members}
+    first = findings(ClusterSnapshot(known, responses, ReplicaOverlap.of(known)))[0]
+    assert (first.urgency, "--resume" in first.todo) == (NOW, True)
+
+
+def test_without_a_majority_the_advice_for_lost_nodes_is_a_recovery():
+    _, *down = findings(snapshot(work("n1"), DOWN, DOWN))
+    assert ["`kvnode recover --lost n2,n3`" in each.todo for each in down] == [True, True]
+
+
+def test_unavailable_requests_are_blamed_on_a_node_that_is_down():
+    responses = healthy(2)
+    add_operations(responses[0], "get", "unavailable", {1_000: 100})
+    assert "Start the nodes" in findings(snapshot(*responses, DOWN))[0].todo
+
+
 def test_nothing_claims_that_keys_are_served_while_partitions_lack_a_quorum():
     cluster = snapshot(*healthy(3), DOWN, DOWN)
     found = findings(cluster)
@@ -108,7 +136,7 @@ def test_nothing_claims_that_keys_are_served_while_partitions_lack_a_quorum():
     [
         ("overloaded", "mostly with 'overloaded'", "Add nodes"),
         ("storage_full", "mostly with 'storage full'", "larger disks"),
-        ("unavailable", "mostly with 'unavailable'", "Start the nodes"),
+        ("unavailable", "mostly with 'unavailable'", "No node is down"),
     ],
 )
 def test_failing_operations_are_reported_with_the_most_frequent_error(
