@@ -116,8 +116,8 @@ class NewNodes:
 
 def next_node(cluster: LocalCluster) -> NodeConfig:
     """Return an unused id and a free address for a new node."""
-    # A removed node's data directory may still exist.
-    names = [*cluster.nodes, *(path.name for path in cluster.directory.iterdir())]
+    # A removed node's data directory may still exist, and so may its process if it is frozen.
+    names = [*cluster.nodes, *cluster.living(), *(x.name for x in cluster.directory.iterdir())]
     number = 1 + max((int(found[1]) for found in map(_NAMED.fullmatch, names) if found), default=0)
     last = max(cluster.nodes.values(), key=lambda node: node.port)
     for port in range(last.port + 1, last.port + _PORTS_TRIED):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
 
 import pytest
 
 from kvnode.cli.changes import new_nodes
 from kvnode.cli.changes.new_nodes import NewNodes, next_node
+from kvnode.cli.cluster import process
 from kvnode.cli.cluster.config_file import nodes_not_joined
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
@@ -51,6 +53,15 @@ def test_a_node_is_added_to_a_file_that_lists_its_nodes_inline(cluster: LocalClu
 def test_the_id_of_a_leftover_data_directory_is_not_reused(cluster: LocalCluster) -> None:
     (cluster.directory / "n7").mkdir()
     assert next_node(cluster).id == "n8"
+
+
+def test_the_id_of_a_removed_node_that_still_runs_is_not_reused(cluster: LocalCluster) -> None:
+    pid_file = cluster.directory / "n4.pid"
+    process.write(pid_file, process.observed(os.getpid()))
+    try:
+        assert next_node(cluster).id == "n5"
+    finally:
+        pid_file.unlink()
 
 
 def test_a_new_node_skips_a_port_that_is_in_use(
