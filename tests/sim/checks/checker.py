@@ -331,7 +331,7 @@ class Watch:
         """Observe a client request that a node receives."""
         read = None
         if isinstance(request, ClientWrite):
-            self._cluster.passing.on_request(request)
+            self._cluster.passing.on_put(request)
             self.cleanup.on_request(request)
         if self._cluster.is_unchecked(request.key):
             self._open_requests[node, session, request.id] = (request, None, self._cluster.now_us)

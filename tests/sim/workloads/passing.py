@@ -74,14 +74,18 @@ class Passing:
         caller = _Caller(self._world, self._callers, _KEYS, 0, is_in_order=True)
         self._world.run(_KEYS * _EVERY_US + 1_000 * _TIMEOUT_MS, until=caller.is_answered)
 
-    def on_request(self, put: ClientWrite) -> None:
-        """Record a write that a node takes from a caller.
+    def on_put(self, put: ClientWrite) -> None:
+        """Record a write that a node receives from a caller or from another node.
 
         Only the node knows which generation of the keyspace the write is for, so the history of a
-        write begins here. Callers send each write once; it is uncertain until the node answers.
+        write begins here. It begins again if the write is forwarded after the keyspace was created
+        anew. Callers send each write once; it is uncertain until the node answers.
         """
-        self.on_put(put)
-        if not _is_ours(put) or self._world.is_dropped(put.key):
+        if not _is_ours(put):
+            return
+        self._generations.setdefault(put.operation.value, set()).add(put.keyspace.generation)
+        known = self._world.watch.writes_by_id.get(put.write_id)
+        if self._world.is_dropped(put.key) or (known is not None and known.key == put.key):
             return
         value = None if isinstance(put.operation, Delete) else put.operation.value
         write = Write(
@@ -90,11 +94,6 @@ class Passing:
         write.level = self._world.watch.levels.of(put.key, put.scope)
         write.write_ids, write.stamps, write.outcome = [put.write_id], [put.timestamp], UNCERTAIN
         self._world.watch.began(write)
-
-    def on_put(self, put: ClientWrite) -> None:
-        """Record a write that a node receives from a client or from another node."""
-        if _is_ours(put):
-            self._generations.setdefault(put.operation.value, set()).add(put.keyspace.generation)
 
     def on_put_result(self, put: ClientWrite, result: Result) -> None:
         """Record the outcome of a caller's write."""
