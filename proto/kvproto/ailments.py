@@ -55,7 +55,8 @@ def with_stalling_disk(statuses: Sequence[kv_pb2.Status]) -> set[str]:
 def advice_for_stuck(status: kv_pb2.Status) -> str:
     """Return what to do for an unproven node while other nodes are down, and otherwise ""."""
     down = [peer.node for peer in status.peers if peer.state == "down"]
-    if status.state != "unproven" or not down:
+    is_starting_empty = status.state == "starting" and status.unproven_partitions
+    if not (down and (status.state == "unproven" or is_starting_empty)):
         return ""
     return (
         f"That may not finish without {abridged(down)}, and reads can fail until it does. Start "

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -226,6 +226,7 @@ def _warnings(
         yield f"{count(gone, 'partition')} will lose every replica"
     if risky := at_risk(topology, lost, view.unproven_partitions):
         yield f"Writes that only {names} held in {count(len(risky), 'partition')} will be lost"
+    yield from _unverified_copies(topology, lost, view, known={*risky})
     if lost:
         yield f"Undelivered hints on {names} will be lost"
     yield from _short_regions(after) if after.is_multi_region else _short_of_owners(after)
@@ -257,6 +258,23 @@ def _warnings(
             yield f"{member.id} is unreachable: its new partitions will wait until it is back"
     failed = [*lost.values(), *(member for member in unreachable if member.votes)]
     yield _failure_tolerance(after, Counter(member.region for member in failed))
+
+
+def _unverified_copies(
+    topology: Topology, lost: Mapping[int, Member], view: ClusterView, *, known: set[int]
+) -> Iterator[str]:
+    """Warn if a lost member's writes survive only on unreachable nodes, whose disks may be lost
+    too. `known` holds the partitions that are at risk in any case.
+    """
+    away = [x for x in topology.members if x.number not in view.up and x.number not in lost]
+    unsure = {**view.unproven_partitions, **{x.number: range(topology.partitions) for x in away}}
+    if risky := [each for each in at_risk(topology, lost, unsure) if each not in known]:
+        holders = {number for each in risky for number in topology.owner_numbers[each]}
+        names = listed([member.id for member in away if member.number in holders])
+        yield (
+            f"Some writes in {count(len(risky), 'partition')} may remain only on {names}, which "
+            f"cannot be reached and may have lost them: start {names} first if you can"
+        )
 
 
 def _resulting_layout(topology: Topology, after: Topology) -> Iterator[str]:

@@ -217,8 +217,7 @@ def _check_losses(topology: Topology, lost: Mapping[int, Member], unproven: Unpr
         cause = f", where {listed(behind)} may be missing data" if behind else ""
         raise InvalidChange(
             f"{names} may have held the only copies of some writes, in partitions {where}{cause}: "
-            "start any of these nodes that still can, or accept losing those writes with "
-            "--accept-loss"
+            f"start {names} if you can, or accept losing those writes with --accept-loss"
         )
 
 

@@ -229,7 +229,7 @@ def _refusing(cluster: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _ailments(cluster: ClusterSnapshot) -> Iterator[Finding]:
-    unproven = cluster.members_in("unproven")
+    unproven = cluster.members_in("unproven", "starting")
     for kind, node, what, todo in ailments.describe([x.status for x in cluster.living.values()]):
         if kind != ailments.CATCHING_UP:
             yield Finding(Urgency.SOON, what, todo)
@@ -289,12 +289,12 @@ def _name(cluster: ClusterSnapshot, number: NodeNumber) -> str:
 
 def _notices(cluster: ClusterSnapshot) -> Iterator[Finding]:
     if starting := cluster.members_in("starting"):
-        yield Finding(Urgency.NONE, f"{_names_are(starting)} starting", "No action is needed.")
+        todo = _advice_for_stuck(cluster, starting) or "No action is needed."
+        yield Finding(Urgency.NONE, f"{_names_are(starting)} starting", todo)
     voteless = ailments.nodes_with(ailments.LOST_VOTE, [x.status for x in cluster.living.values()])
     if unproven := [each for each in cluster.members_in("unproven") if each.id not in voteless]:
         what = f"{_names_are(unproven)} catching up with the other replicas"
-        statuses = (cluster.living[member.number].status for member in unproven)
-        if todo := next(filter(None, map(ailments.advice_for_stuck, statuses)), ""):
+        if todo := _advice_for_stuck(cluster, unproven):
             yield Finding(Urgency.SOON, what, todo)
         else:
             todo = "No action is needed. Reads rely on the other replicas in the meantime."
@@ -304,6 +304,11 @@ def _notices(cluster: ClusterSnapshot) -> Iterator[Finding]:
         what = f"Nodes run different versions: {listed(sorted(versions))}"
         todo = "Finish the rolling upgrade soon. Topology changes may have to wait for it."
         yield Finding(Urgency.NONE, what, todo)
+
+
+def _advice_for_stuck(cluster: ClusterSnapshot, members: list[Member]) -> str:
+    statuses = (cluster.living[member.number].status for member in members)
+    return next(filter(None, map(ailments.advice_for_stuck, statuses)), "")
 
 
 def _names_are(members: list[Member]) -> str:

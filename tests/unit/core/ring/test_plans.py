@@ -178,6 +178,14 @@ def test_unproven_replica_is_no_copy_of_a_lost_members_writes() -> None:
     assert warning == f"Writes that only n3 held in {len(shared)} partitions will be lost"
 
 
+def test_plan_warns_if_a_lost_members_writes_may_remain_only_on_an_unreachable_node() -> None:
+    def warnings(*away):
+        return plan(born(), [RemoveNode("n1", lost=True)], seen(born(), away=away)).warnings
+
+    assert "74 partitions may remain only on n2" in warnings(1, 2)[0]
+    assert not any("may remain" in each for each in warnings(1))
+
+
 def test_plan_names_unreachable_nodes() -> None:
     joining = changed(born(), [SIX], b"", may_split=False)
     warnings = plan(joining, [], seen(joining, away=[6, 1])).warnings

@@ -244,3 +244,12 @@ def test_many_nodes_that_are_down_share_a_finding_and_only_the_fatal_ones_are_ur
     urgent, shared = findings(snapshot(*responses, known=known))
     assert f"Bring back n{first[0]} and n{first[1]}." in urgent.todo
     assert {*shared.what.replace(",", "").split()} >= {f"n{number}" for number in down}
+
+
+def test_node_in_memory_that_cannot_finish_starting_names_the_node_that_it_needs():
+    ailments = [{"kind": "catching_up", "text": "is catching up"}]
+    peers = [{"node": "n3", "state": "down"}]
+    empty = work("n1", state="starting", unproven_partitions=16, ailments=ailments, peers=peers)
+    found = findings(snapshot(empty, work("n2"), DOWN))
+    assert any("without n3" in each.todo for each in found)
+    assert not any("No action" in each.todo for each in found)
