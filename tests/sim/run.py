@@ -23,11 +23,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import reduce
 
+from kvnode.core.base.batch import Family
 from kvnode.core.keys import Partition
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import AppliedChange, Keyspace
 from kvnode.core.settings import Limits
+from kvnode.core.versions.dvvset import NOTHING_SEEN, covers_all, join
 from tests.sim.checks.handing_on import drain_a_voter
 from tests.sim.checks.healing import describe_differences, end_well, let_end, wait_until
 from tests.sim.checks.history import ABSENT, OK, Level
@@ -267,9 +270,12 @@ class Running:
         if not _FEW & self.plan.limits.keys():
             return True
         near = sum(abs(each.at_us - item.at_us) <= _SECOND_US for each in self.plan.operations)
-        # A queue is also limited by its delay, which a link between regions makes long. Only a
-        # client with a retry budget outlasts that.
-        may_queue = not self.plan.distance_us or self._bounds.retry_burst > 0
+        # A queue is also limited by its delay. A link between regions makes that long, and so does
+        # a disk that cannot sync the operations as fast as they arrive. Only a client with a retry
+        # budget outlasts that.
+        syncs_us = near * self.plan.knobs.get("world sync_us", 0)
+        is_slow = self.plan.distance_us or syncs_us > 2 * _SECOND_US * limits.operations_running
+        may_queue = not is_slow or self._bounds.retry_burst > 0
         return near <= limits.operations_running + limits.operations_waiting * may_queue
 
     def _be_alive(self) -> None:
@@ -353,6 +359,8 @@ class Running:
         if self.faults.atlas.damaged not in (None, self._sick) or self._sends_watermark(
             item, partition
         ):
+            return False
+        if self._has_read_from_sick_node_alone(item, partition):
             return False
         if item.kind in CONDITIONAL_KINDS:
             return self._can_decide(item, partition)
@@ -469,6 +477,24 @@ class Running:
         session = self.clients[item.client].engine.session
         assert session is not None
         return bool(session.recall(item.keyspace, name_of(item.key.encode()), partition)[1])
+
+    def _has_read_from_sick_node_alone(self, item: Operation, partition: Partition) -> bool:
+        """Return whether a read needs several replicas, after its session has used r = 1 to read a
+        version that only the sick node has. No quorum then satisfies the session.
+        """
+        default_r = self._keyspace_of(item).r
+        if self._sick is None or item.kind in _BLIND or (item.r or default_r) == 1:
+            return False
+        own = (each for each in self.plan.operations if each.client == item.client)
+        if not any(each.key == item.key and (each.r or default_r) == 1 for each in own):
+            return False
+        session, stores = self.clients[item.client].engine.session, self.world.watch.stores
+        key = storage_key(item.keyspace, item.key.encode())
+        if not (sealed := session.recall(item.keyspace, name_of(item.key.encode()), partition)[0]):
+            return False
+        held = (stores.held.get((node, Family.RECORDS, key)) for node in self._core)
+        in_core = reduce(join, (each.record.context for each in held if each), NOTHING_SEEN)
+        return not covers_all(in_core, stores.context(key, sealed))
 
     def _is_time_ahead(self) -> bool:
         """Return whether a clock fault may have pushed hybrid clocks beyond the allowed skew.

@@ -27,6 +27,7 @@ from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.requests.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.read import Effects, Phase, ReadOp
+from kvnode.core.requests.quorum.replies import ReadReplies
 from kvnode.core.requests.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.versions import resolve
@@ -180,6 +181,10 @@ def _finished_operations_keep_their_slots() -> list[Place]:
     return [(Admission, "done", lambda self, count, now: AdmissionDecision())]
 
 
+def _only_a_read_of_one_replica_satisfies_a_session() -> list[Place]:
+    return [(ReadReplies, "covers_session", lambda self, request: request.r == 1)]
+
+
 def _a_reaped_delete_supersedes_newer_writes() -> list[Place]:
     return [(ReapedRecord, "outranks", lambda self, version: True)]
 
@@ -191,6 +196,8 @@ def _no_node_clock_is_adopted() -> list[Place]:
 BEFORE: dict[str, Callable[[], Sequence[Place]]] = {
     "a-stored-promise-is-damaged": MUTANTS["durable"].places,
     "a-burst-between-regions-without-retries": _finished_operations_keep_their_slots,
+    "a-burst-on-a-slow-disk-without-retries": _finished_operations_keep_their_slots,
+    "a-session-has-read-from-a-sick-node-alone": _only_a_read_of_one_replica_satisfies_a_session,
     "a-former-replica-holds-a-write-older-than-a-reaped-delete": (
         MUTANTS["a former replica deletes at once"].places
     ),
