@@ -38,6 +38,7 @@ SAFE = {
     "may read, write and delete all data": "a warning, not advice",
     "use another disk. Copy this node's data directory there": "the damaged one is to be kept",
     "Only if its disk is permanently lost": "replace --lost is refused likewise",
+    "Only if every node that is down is permanently lost": "recover shows the loss, and asks",
     "Only if a node is permanently lost": "remove --lost is refused likewise, and recover asks",
     "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
     "permanently gone; rebuild its data from other replicas": "what the flag means",

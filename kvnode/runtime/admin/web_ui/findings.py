@@ -168,11 +168,13 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
     voteless = ailments.nodes_with(ailments.LOST_VOTE, [x.status for x in cluster.living.values()])
     has_majority = can_decide(cluster.topology, {*voteless, *(each.id for each in down)}, {})
     for member in down:
-        command = f"kvnode replace {member.id} NEW HOST:PORT --lost"
-        if not has_majority:
+        if has_majority:
+            command = f"kvnode replace {member.id} NEW HOST:PORT --lost"
+            last_resort = f"Only if its disk is permanently lost, run `{command}`."
+        else:
             command = f"kvnode recover --lost {','.join(each.id for each in down)}"
-        lost = "its disk is" if has_majority or len(down) == 1 else "all these nodes are"
-        todo = f"{_how_to_start(member)} Only if {lost} permanently lost, run `{command}`."
+            last_resort = f"Only if every node that is down is permanently lost, run `{command}`."
+        todo = f"{_how_to_start(member)} {last_resort}"
         yield Finding(Urgency.SOON, f"{member.id} is down", covered + todo)
     for member in cluster.members_in(SILENT):
         if (reach := cluster.seeing(member, "up")) and (cut := cluster.seeing(member, "down")):
