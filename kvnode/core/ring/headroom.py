@@ -90,11 +90,12 @@ class ReplicaOverlap:
         """Return the overlap in which unproven replicas are vacant, because reads ignore them."""
         if not any(unproven.values()):
             return self
-        lists = [[*row] for row in self.lists]
-        for node, partitions in unproven.items():
-            for row in (lists[each] for each in partitions if node in lists[each]):
-                row[row.index(node)] = VACANT
-        return ReplicaOverlap(self.topology, [tuple(row) for row in lists])
+        behind = {node: frozenset(partitions) for node, partitions in unproven.items()}
+        lists = [
+            tuple(VACANT if partition in behind.get(node, ()) else node for node in row)
+            for partition, row in enumerate(self.lists)
+        ]
+        return ReplicaOverlap(self.topology, lists)
 
     def impacts(self, loads: Mapping[int, float]) -> list[FailureImpact]:
         """Predict the failure of the most critical node and, with several racks, of each rack.

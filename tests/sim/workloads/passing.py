@@ -78,8 +78,8 @@ class Passing:
         """Record a write that a node receives from a caller or from another node.
 
         Only the node knows which generation of the keyspace the write is for, so the history of a
-        write begins here. It begins again if the write is forwarded after the keyspace was created
-        anew. Callers send each write once; it is uncertain until the node answers.
+        write begins here. It begins again if the write is forwarded after the keyspace was dropped
+        and recreated. Callers send each write once, and it is uncertain until the node responds.
         """
         if not _is_ours(put):
             return

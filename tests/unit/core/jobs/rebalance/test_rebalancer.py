@@ -57,7 +57,7 @@ def mover(
     return moving, members
 
 
-def told(moving: Rebalancer, ms: int) -> list[MemberStatus]:
+def reports_at(moving: Rebalancer, ms: int) -> list[MemberStatus]:
     """Advance time, and return the reports for the first peer, which wait for the WAL sync."""
     out = Outbox()
     moving.runner.tick = Tick(1_000 * ms, 0, out)
@@ -68,37 +68,37 @@ def told(moving: Rebalancer, ms: int) -> list[MemberStatus]:
 
 def test_member_sends_periodic_status_reports_when_nothing_moves() -> None:
     moving, _ = mover(initial_topology(3))
-    assert told(moving, 0) == [MemberStatus(1, frozenset(), 7, 10**12)]
-    assert told(moving, 5_000) == []
-    assert told(moving, 11_000) != []
+    assert reports_at(moving, 0) == [MemberStatus(1, frozenset(), 7, 10**12)]
+    assert reports_at(moving, 5_000) == []
+    assert reports_at(moving, 11_000) != []
 
 
 def test_member_sends_a_status_report_every_second_during_rebalancing() -> None:
     moving, _ = mover(GROWING)
-    assert told(moving, 0) != []
-    assert told(moving, 300) == []
-    assert told(moving, 1_500) != []
+    assert reports_at(moving, 0) != []
+    assert reports_at(moving, 300) == []
+    assert reports_at(moving, 1_500) != []
 
 
 def test_new_topology_or_reachable_member_is_sent_a_report_at_once() -> None:
     moving, members = mover(initial_topology(3))
-    told(moving, 0)
+    reports_at(moving, 0)
     moving.on_up(2)
-    assert told(moving, 1) != []
+    assert reports_at(moving, 1) != []
     members.topology = GROWING
     moving.on_topology(frozenset())
-    assert [status.epoch for status in told(moving, 2)] == [GROWING.epoch]
+    assert [status.epoch for status in reports_at(moving, 2)] == [GROWING.epoch]
 
 
 def test_member_reports_promptly_that_it_is_unproven_and_that_it_has_caught_up() -> None:
     moving, members = mover(initial_topology(3))
-    told(moving, 0)
+    reports_at(moving, 0)
     members.unproven = [3, 5]
     moving.report_changes()
-    (status,) = told(moving, 1)
+    (status,) = reports_at(moving, 1)
     assert decode_status(encode_status(status)).unproven == {3, 5}
     members.unproven = []
-    assert [status.unproven for status in told(moving, 300)] == [frozenset()]
+    assert [status.unproven for status in reports_at(moving, 300)] == [frozenset()]
 
 
 def leaving(feed_s: int) -> Topology:
@@ -108,7 +108,7 @@ def leaving(feed_s: int) -> Topology:
 
 def test_member_leaves_at_once_without_a_feed() -> None:
     moving, members = mover(leaving(0), 4)
-    told(moving, 0)
+    reports_at(moving, 0)
     following = due(members.topology, moving.view)
     assert (following.by_number(4), following.departed) == (None, ())
 
@@ -117,9 +117,9 @@ def test_member_with_a_journal_leaves_after_five_seconds_and_its_end_is_recorded
     earlier = tuple(JournalEnd(100 + at, 0, at) for at in range(DEPARTED_MAX))
     moving, members = mover(replace(leaving(60), departed=earlier), 4)
     for ms in (0, 4_700):
-        told(moving, ms)
+        reports_at(moving, ms)
         assert due(members.topology, moving.view) is None
-    (status,) = told(moving, 5_000)
+    (status,) = reports_at(moving, 5_000)
     assert decode_status(encode_status(status)) == status
     following = decode_topology(encode_topology(due(members.topology, moving.view)))
     assert (following.by_number(4), following.departed) == (None, (*earlier[1:], (4, 5, 99)))
@@ -132,7 +132,7 @@ def test_only_the_first_member_proposes_the_due_step() -> None:
         for number in range(1, 5):
             moving.on_status(number, MemberStatus(GROWING.epoch, free_bytes=10**12))
         for ms in range(0, 3_000, 100):
-            told(moving, ms)
+            reports_at(moving, ms)
     assert {each.epoch for each in proposed.proposed} == {GROWING.epoch + 1}
     assert proposed.proposed[0].transfers
     assert others.proposed == []
