@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 from kvnode.core.base.batch import Family
 from kvnode.core.base.local_store import Page
+from kvnode.core.jobs.antientropy.former_replica import displaced
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.replica.conflict_log import key_of
 from kvnode.core.replica.replica import Replica
@@ -94,22 +95,9 @@ def _latest(replica: Replica) -> int:
 
 
 def _may_be_displaced(replica: Replica) -> bool:
-    """Return whether this node may hold records of a keyspace that does not reach its position.
-
-    A transfer can move an owner down its preference list, and a node can regain a partition at a
-    later position before its old data was dropped. The topology does not show either afterwards,
-    but the hash trees do, because each n has its own tree.
-    """
-    topology, trees = replica.topology, replica.trees
-    least_n = min(keyspace.n for keyspace in topology.keyspaces)
-    for partition in map(Partition, topology.partitions_of(replica.number)):
-        needed_n = topology.owner_numbers[partition].index(replica.number) + 1
-        if needed_n > least_n and (
-            not trees.is_known(partition)
-            or trees.root(partition, needed_n) != trees.root(partition, 0)
-        ):
-            return True
-    return False
+    """Return whether this node may hold records of a keyspace that does not reach its position."""
+    topology, number = replica.topology, replica.number
+    return bool([*displaced(topology, replica.trees, number, topology.partitions_of(number))])
 
 
 class KeyspaceCleanup(Service):

@@ -86,6 +86,13 @@ class RootsResponse(NamedTuple):
     epoch: int = 0
     """The epoch of the responder's topology. Release 0.1.0, whose topology is fixed, sends 0."""
 
+    def keeps_nothing_at(self, epoch: int) -> bool:
+        """Return whether the responder keeps nothing under the topology of this epoch.
+
+        A responder with another topology cannot tell which of its records are leftover copies.
+        """
+        return self.keeps_nothing and self.epoch == epoch
+
 
 class HashesRequest(NamedTuple):
     """Requests hashes from one level of a partition's Merkle tree.

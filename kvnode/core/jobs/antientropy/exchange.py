@@ -91,7 +91,7 @@ def shared(topology: Topology, here: int, there: int, partition: Partition) -> S
     """Return the keyspaces that both nodes replicate in a partition, or None unless both nodes own
     the partition.
     """
-    mine, theirs = _place(topology, here, partition), _place(topology, there, partition)
+    mine, theirs = position_of(topology, here, partition), position_of(topology, there, partition)
     if here == there or mine is None or theirs is None:
         return None
     ns = [keyspace.copies for keyspace in topology.keyspaces]
@@ -108,7 +108,7 @@ def visited(topology: Topology, here: int, there: int, partition: Partition) -> 
 
     Returns None unless exactly one of the two nodes owns the partition.
     """
-    mine, theirs = _place(topology, here, partition), _place(topology, there, partition)
+    mine, theirs = position_of(topology, here, partition), position_of(topology, there, partition)
     if (mine is None) is (theirs is None):
         return None
     place, guest = (theirs, here) if mine is None else (mine, there)
@@ -116,7 +116,7 @@ def visited(topology: Topology, here: int, there: int, partition: Partition) -> 
     return SharedRanges(partition, place + 1, may_take=False, may_give=False, guest=guest)
 
 
-def _place(topology: Topology, node: int, partition: Partition) -> int | None:
+def position_of(topology: Topology, node: int, partition: Partition) -> int | None:
     """Return a node's lowest index in a partition's preference lists, or None if it is in none.
 
     The node replicates the keyspaces whose n is greater than that index.

@@ -12,11 +12,13 @@ reports that it may hold data that the owners lack, just as a node with undelive
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 
+from kvnode.core.jobs.antientropy.exchange import position_of
 from kvnode.core.jobs.antientropy.responder import Holdings
 from kvnode.core.keys import Partition
 from kvnode.core.messages.events import Instant, NodeNumber
+from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.ring.counting import holders_before_drop
 from kvnode.core.ring.quorums import are_met
 from kvnode.core.ring.topology import Topology
@@ -27,10 +29,28 @@ outdated topology can still write such records.
 """
 
 
+def displaced(
+    topology: Topology, trees: HashTrees, number: NodeNumber, among: Iterable[int]
+) -> Iterator[Partition]:
+    """Yield the partitions that a node owns, but in which it may hold records of a keyspace whose n
+    does not reach the node's position. kvnode.core.jobs.keyspace_cleanup removes such records.
+
+    A transfer can move an owner down its preference list, and a node can regain a partition at a
+    later position before its old data was dropped. The topology does not show either afterwards,
+    but the hash trees do, because each n has its own tree.
+    """
+    least_n = min(keyspace.n for keyspace in topology.keyspaces)
+    for partition in map(Partition, among):
+        position = position_of(topology, number, partition)
+        if position is None or position < least_n:
+            continue
+        is_known = trees.is_known(partition)
+        if not is_known or trees.root(partition, position + 1) != trees.root(partition, 0):
+            yield partition
+
+
 class FormerReplica:
     """Tracks the partitions that this node stores but no longer owns."""
-
-    __slots__ = ("_copies", "_gone", "_holdings", "_searches_at", "_topology", "give_up")
 
     def __init__(self, holdings: Holdings, give_up: Callable[[Partition], None]) -> None:
         """`give_up` is called to drop all local data of a partition."""
@@ -40,6 +60,8 @@ class FormerReplica:
         """For each partition that this node no longer owns: the current owners that have received
         all local records of the partition, each with this node's Merkle root hash at the time.
         """
+        self._displaced: list[Partition] = []
+        """The result of `displaced` at the latest search."""
         self._gone: dict[Partition, None] = {}
         """Partitions whose local data was dropped. They are remembered until their hash trees are
         valid again, so that `search` does not mistake them for stored partitions.
@@ -66,11 +88,12 @@ class FormerReplica:
     def keeps_for(self, owner: NodeNumber) -> bool:
         """Return whether this node may hold records that `owner` lacks or has already superseded.
 
-        Such records can exist in partitions that this node no longer owns, and in partitions that
-        are still catching up (unproven).
+        Such records can exist in partitions that this node no longer owns, owns for fewer keyspaces
+        than before, or is still catching up on (unproven).
         """
         topology = self._holdings.topology()
-        doubtful = (*self._copies, *self._holdings.proofs.unproven)
+        partly_owned = self._find_displaced(self._displaced)
+        doubtful = (*self._copies, *partly_owned, *self._holdings.proofs.unproven)
         return self._topology is not topology or any(
             owner in topology.holders(partition, topology.replicas) for partition in doubtful
         )
@@ -89,6 +112,7 @@ class FormerReplica:
         if topology.is_planned:
             return
         self._topology = topology
+        self._displaced = self._find_displaced(sorted(owned))
         others = (Partition(each) for each in range(topology.partitions) if each not in owned)
         copies = [partition for partition in others if self._is_held(partition)]
         self._copies = {partition: self._copies.get(partition, {}) for partition in copies}
@@ -126,6 +150,10 @@ class FormerReplica:
         confirmed[owner] = root
         if self._is_known(partition, confirmed):
             self._end(partition)
+
+    def _find_displaced(self, among: Iterable[int]) -> list[Partition]:
+        holdings = self._holdings
+        return [*displaced(holdings.topology(), holdings.trees, holdings.number, among)]
 
     def _end(self, partition: Partition) -> None:
         del self._copies[partition]

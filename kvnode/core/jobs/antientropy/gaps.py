@@ -119,9 +119,7 @@ class GapChecker:
         others = [each.number for each in topology.active_members if each.number != own]
         responses = yield Ask(dict.fromkeys(others, RootsRequest(0, ())), _TIMEOUT_US)
         if self._holds_unread() or not all(
-            isinstance(report, RootsResponse)
-            and report.keeps_nothing
-            and report.epoch == topology.epoch
+            isinstance(report, RootsResponse) and report.keeps_nothing_at(topology.epoch)
             for report in map(responses.get, others)
         ):
             return

@@ -147,11 +147,7 @@ class RecordCleanup(Service):
     def _are_hints_delivered(self, reports: Responses) -> bool:
         """Return whether this node and all others have reported that they hold no hints."""
         topology = self._replica.topology
-        confirmed = [
-            node
-            for node, report in reports.items()
-            if report.keeps_nothing and report.epoch == topology.epoch
-        ]
+        confirmed = [each for each in reports.values() if each.keeps_nothing_at(topology.epoch)]
         return len(confirmed) == len(topology.active_members) - 1 and not self._has_hints()
 
     def _is_first_replica(self, partition: Partition) -> bool:

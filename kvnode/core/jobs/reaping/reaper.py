@@ -286,7 +286,7 @@ class Reaper(Service):
         topology = self._replica.topology
         if topology.expelled and response.epoch < topology.epoch:
             return  # The sender may still accept data from an expelled member.
-        if response.keeps_nothing:
+        if response.keeps_nothing_at(topology.epoch):
             self.expiry.on_nothing_kept(member)
         for answer in response.answers:
             if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):

@@ -54,6 +54,8 @@ class Grave(ReplicaTaskRig):
         self.hold(KEY, held)
         self.keeps: dict[int, bool] = {B: False, C: False}
         """The members that respond, and whether each has hints for this node."""
+        self.epoch = TOPOLOGY.epoch
+        """The epoch that the members report."""
         self.answers: tuple[RootResult, ...] = ()
         self.asked: list[tuple[int, RootsRequest]] = []
 
@@ -95,7 +97,8 @@ class Grave(ReplicaTaskRig):
             for request in requests:
                 self.asked.append((member, request))
                 if member in self.keeps:
-                    response = RootsResponse(request.id, self.answers, not self.keeps[member])
+                    is_clean = not self.keeps[member]
+                    response = RootsResponse(request.id, self.answers, is_clean, self.epoch)
                     self.runner.on_response(member, response)
         return out
 
@@ -260,6 +263,18 @@ def test_reaped_record_is_remembered_until_no_member_has_hints_for_this_node() -
     assert node.reaping.expiry.remembered == 0
 
 
+def test_reaped_record_is_remembered_while_a_member_has_another_topology() -> None:
+    """That member may not know yet that its records of the partition are leftover copies."""
+    node = ripe()
+    node.epoch -= 1
+    assert not node.walk()
+    node.walk_again()
+    assert node.entries == [KEY]
+    node.epoch += 1
+    node.walk_again()
+    assert node.entries == []
+
+
 def test_hint_check_sent_before_the_reap_does_not_expire_the_reaped_record() -> None:
     node = ripe()
     node.remember(node.replica.request_ids.last + 1)  # the request id of the next pass
@@ -285,7 +300,7 @@ def test_late_response_counts_only_until_the_next_request(is_superseded: bool) -
     if is_superseded:
         node.walk_again()
     for member, request in early:
-        node.runner.on_response(member, RootsResponse(request.id, (), keeps_nothing=True))
+        node.runner.on_response(member, RootsResponse(request.id, (), True, node.epoch))
     node.run()
     assert node.reaping.hint_holders() == ([B, C] if is_superseded else [])
     node.walk_again()
