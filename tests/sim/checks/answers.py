@@ -101,8 +101,11 @@ class Answers:
         if not dots and self._watch.has_successor(write):
             return  # another write in the same turn superseded it before it was ever visible
         dots += self._write_outcomes.ahead_of(key, WriteIdentity(write_id, write.is_explicit))
+        # A replica can hand its partition over while its acknowledgement is on the way. The rule
+        # for that step has checked that the new replicas have the write.
+        former = [each for each in result.acked if self._stores.has_given_up(each, key, dots)]
         for row, w in needs:
-            slots = [owner for owner in row if self._has_slot(owner, key, dots)]
+            slots = [each for each in row if each in former or self._has_slot(each, key, dots)]
             if len(slots) < w:
                 message = (
                     f"{brief_value(write.value)} is acknowledged with w={w}, and is durable for"

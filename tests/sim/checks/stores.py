@@ -68,6 +68,8 @@ class Stores:
         """The contexts that fallback nodes have stored durably as hints, by target replica and
         key.
         """
+        self._given_up: dict[tuple[NodeNumber, StorageKey], Context] = {}
+        """The durable context that each former replica had when it dropped a key."""
         self._waiting: dict[NodeNumber, deque[tuple[int, Callable[[], None]]]] = {}
         """For each node, the callbacks that wait for a log position to become durable."""
         self._records: dict[tuple[StorageKey, bytes], Record] = {}
@@ -114,7 +116,7 @@ class Stores:
     def give_up(self, node: NodeNumber, key: StorageKey) -> None:
         """Forget a key on a node that no longer replicates it."""
         self.keep(node, Family.RECORDS, key, None)
-        self._durable.pop((node, key), None)
+        self._given_up[node, key] = self._durable.pop((node, key), NOTHING_SEEN)
 
     def keep(self, node: NodeNumber, family: Family, name: bytes, held: Held | None) -> None:
         """Record that an entry was written, or removed if `held` is None."""
@@ -195,6 +197,11 @@ class Stores:
     def has_durable(self, slot: NodeNumber, key: StorageKey, dots: Sequence[Dot]) -> bool:
         """Return whether a replica has ever stored one of these dots durably."""
         seen = self._durable.get((slot, key), NOTHING_SEEN)
+        return any(covers(seen, dot) for dot in dots)
+
+    def has_given_up(self, slot: NodeNumber, key: StorageKey, dots: Sequence[Dot]) -> bool:
+        """Return whether a former replica had one of these dots durably when it dropped the key."""
+        seen = self._given_up.get((slot, key), NOTHING_SEEN)
         return any(covers(seen, dot) for dot in dots)
 
     def has_handed(self, slot: NodeNumber, key: StorageKey, dots: Sequence[Dot]) -> bool:
