@@ -10,7 +10,7 @@ from kvnode.core.jobs.antientropy.former_replica import FormerReplica
 from kvnode.core.messages.background import RootsResponse
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Transfer, TransferStage
 from tests.support.core.cluster import Cluster
-from tests.support.core.exchanges import keys_of, overwrite, plant, run
+from tests.support.core.exchanges import keys_of, overwrite, plant, run, unlinked
 from tests.support.core.transfer import (
     AFTER,
     BEFORE,
@@ -182,3 +182,20 @@ def test_former_replica_drops_its_data_if_a_later_change_makes_its_handovers_eno
     cluster.install(replace(rows(5, (B, C, D)), keyspaces=spaces))
     run(cluster, 20)
     assert cluster[A].stored() == {}
+
+
+def test_owner_that_moved_down_reports_the_records_of_its_old_position_until_they_are_gone():
+    narrow = Keyspace(name="default", n=2, r=1, w=2)
+    mixed = replace(BEFORE, keyspaces=(narrow, Keyspace(name="wide", n=3, r=2, w=2)))
+    cluster = unlinked(mixed)
+    plant(cluster[A], KEYS[0], record(version("a1", key=KEYS[0])))
+    former = FormerReplica(cluster[A].background.holdings, lambda _: None)
+    former.search(cluster.now)
+    assert not former.keeps_for(B)
+    cluster[A].replica.follow(replace(mixed, epoch=2, owner_numbers=((C, B, A), (A, B, C))))
+    former.search(cluster.now)
+    assert former.keeps_for(B)
+    assert not former.keeps_for(D)
+    run(cluster, 1)
+    assert cluster[A].stored() == {}
+    assert not former.keeps_for(B)
