@@ -76,7 +76,7 @@ class Coordinator:
 
     __slots__ = (
         "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_replica", "_writes",
-        "conditional", "direct", "internal", "usage",
+        "conditional", "direct", "internal", "naming_down", "usage",
     )  # fmt: skip
 
     def __init__(
@@ -106,6 +106,7 @@ class Coordinator:
         self._hedging = Hedging(limits)
         self._own_reads: list[ReplicaRead] = []
         self.usage, self.internal = self._ops.usage, self._ops.internal
+        self.naming_down = self._ops.naming_down
         self.direct = DirectReader(self._ops, replica, cluster_key)
 
     @property

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import compress
+from itertools import compress, filterfalse
 from operator import attrgetter
 from typing import Any
 
@@ -517,6 +517,7 @@ class ScanCoordinator:
             text += f" in region {names.pop()}"
         if _OLD in part.failed.values():
             text += "; the others run an older version and must be upgraded first"
+        text = self._coordinator.naming_down(text, filterfalse(self._is_linked, part.owners))
         return self._failed(request, ErrorCode.UNAVAILABLE, text, replies)
 
     def _failed(

@@ -228,7 +228,9 @@ def test_scan_returns_available_keys_then_fails_naming_the_missing_nodes() -> No
     found = failure(cluster)
     assert found.code is ErrorCode.UNAVAILABLE
     assert {reply.node for reply in found.replies if reply.answer == "unreached"} == {4, 5}
-    assert found.message == "read quorum not met: 1 of 2 required replicas are reachable"
+    assert found.message == (
+        "read quorum not met: 1 of 2 required replicas are reachable; n4 and n5 are down"
+    )
 
 
 def test_unproven_replica_does_not_count_towards_r() -> None:
