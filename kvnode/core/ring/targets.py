@@ -37,7 +37,7 @@ from kvnode.core.ring.types import (
     TransferStage,
 )
 from kvnode.core.ring.vacancies import vacancies_last
-from kvproto.formatting import listed
+from kvproto.formatting import abridged, listed
 
 Place = tuple[int, int]
 """A (partition, owner's node number) pair."""
@@ -194,7 +194,7 @@ def at_risk(topology: Topology, lost: Mapping[int, Member], unproven: Unproven) 
         partition
         for partition, owners in enumerate(topology.owner_numbers)
         if any(number in lost for number in owners)
-        and _is_at_risk(topology, partition, lost, unproven)
+        and _keyspaces_at_risk(topology, partition, lost, unproven)
     ]
 
 
@@ -215,28 +215,39 @@ def _check_losses(topology: Topology, lost: Mapping[int, Member], unproven: Unpr
             and any(each in unproven.get(member.number, ()) for each in risky)
         ]
         cause = f", where {listed(behind)} may be missing data" if behind else ""
+        affected = {
+            name for each in risky for name in _keyspaces_at_risk(topology, each, lost, unproven)
+        }
         raise InvalidChange(
-            f"{names} may have held the only copies of some writes, in partitions {where}{cause}: "
-            f"start {names} if you can, or accept losing those writes with --accept-loss"
+            f"{names} may have held the only copies of some writes to "
+            f"{abridged(sorted(affected))}, in partitions {where}{cause}: start {names} if you "
+            "can, or accept losing those writes with --accept-loss"
         )
 
 
-def _is_at_risk(
+def _keyspaces_at_risk(
     topology: Topology, partition: int, lost: Mapping[int, Member], unproven: Unproven
-) -> bool:
+) -> list[str]:
     owners = topology.owner_numbers[partition]
     # A promoted owner has all the data of its current position.
     promoted = topology.promoted(partition)
     pending = [each for each in topology.pending_replicas(partition) if each not in promoted]
     behind = [each for each in owners if partition in unproven.get(each, ())]
     unsure = {VACANT, *lost, *pending, *behind}
-    quorums = [Quorum(owners[: keyspace.n], keyspace.w) for keyspace in topology.keyspaces]
+    quorums = []
     regional = region_quorums(topology, owners)
     for region in topology.regions:
         if region.name in regional and region.state is not RegionState.JOINING:
             nodes, needed = regional[region.name]
             quorums.append(Quorum(arranged(nodes, [region], topology.region_of), needed))
-    return any(each.count(lost) and each.count(unsure) >= each.needed for each in quorums)
+    return [
+        keyspace.name
+        for keyspace in topology.keyspaces
+        if any(
+            each.count(lost) and each.count(unsure) >= each.needed
+            for each in (Quorum(owners[: keyspace.n], keyspace.w), *quorums)
+        )
+    ]
 
 
 def _replace_lost(

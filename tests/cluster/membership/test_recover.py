@@ -93,6 +93,7 @@ def test_dead_node_is_not_removed_while_a_wiped_one_needs_its_data(cluster):
         until(lambda: "no read quorum" in nodes.run("status")[1], what="the lost quorum")
         status, printed = nodes.run("remove", "n3", "--lost", "--yes")
         assert (status, "n1 may be missing data" in printed) == (2, True), printed
+        assert "writes to default and pairs," in printed
         assert "`kvnode recover --lost n3`" in nodes.run("recover", "--yes")[1]
         assert "Writes that only n3 held" in nodes.run("plan", "recover", "--lost", "n3")[1]
 

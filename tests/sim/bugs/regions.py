@@ -45,10 +45,11 @@ def _dropping_a_hint() -> Sequence[Place]:
 def _removing_nodes() -> Sequence[Place]:
     """A majority of one region's replicas is removed as lost without the operator's consent."""
 
-    def broken(topology, partition, lost, _unproven) -> bool:
-        return len({*topology.owner_numbers[partition]} & {*lost}) >= topology.keyspaces[0].w
+    def broken(topology, partition, lost, _unproven) -> list[str]:
+        gone = len({*topology.owner_numbers[partition]} & {*lost})
+        return [each.name for each in topology.keyspaces[:1] if gone >= each.w]
 
-    return [(targets, "_is_at_risk", broken)]
+    return [(targets, "_keyspaces_at_risk", broken)]
 
 
 @mutant("a handover ignores regions", breaks="5-read-is-current")

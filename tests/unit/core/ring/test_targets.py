@@ -11,6 +11,7 @@ from kvnode.core.jobs.rebalance.steps import due
 from kvnode.core.ring.changes import (
     AddNode,
     Change,
+    CreateKeyspace,
     InvalidChange,
     Recover,
     RemoveNode,
@@ -144,6 +145,12 @@ def test_pending_replica_starts_a_new_term_when_it_replaces_a_lost_one() -> None
     (heir,) = {*after.owner_numbers[0]} - {1, 2}
     assert after.term(0, heir) == after.epoch
     assert after.pending_replicas(0) == (heir,)
+
+
+def test_refusal_names_only_the_keyspaces_that_can_lose_writes() -> None:
+    topology = settled(born(), CreateKeyspace("single", {"n": 1, "r": 1, "w": 1}))
+    with pytest.raises(InvalidChange, match="some writes to single, in partitions"):
+        changed(topology, [RemoveNode("n1", lost=True)], b"")
 
 
 def test_removing_lost_nodes_that_may_have_held_the_only_copies_needs_accept_loss() -> None:
