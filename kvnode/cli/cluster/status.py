@@ -243,10 +243,13 @@ def placement_notes(known: kv_pb2.Topology | None, nodes: Sequence[Node]) -> lis
 def _problems(statuses: Sequence[kv_pb2.Status]) -> list[str]:
     """Return what is wrong with the nodes that respond, and with the links between them."""
     isolated = reachability.isolated(statuses)
+    by_advice: dict[str, list[str]] = {}
+    for each in ailments.describe(statuses):
+        by_advice.setdefault(each.todo, []).append(each.what)
     return [
         *(f"{node} is running, but {why}" for node, why in isolated.items()),
         *reachability.broken_links(statuses),
-        *(f"{each.what}. {each.todo}" for each in ailments.describe(statuses)),
+        *(".\n".join(found) + f". {todo}" for todo, found in by_advice.items()),
     ]
 
 

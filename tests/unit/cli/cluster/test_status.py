@@ -163,6 +163,16 @@ def test_status_points_to_the_hints_command_if_hints_are_pending() -> None:
     ]
 
 
+def test_status_gives_the_same_advice_for_several_nodes_once() -> None:
+    nodes = []
+    for name in ("n1", "n2"):
+        status = kv_pb2.Status(node=name, state="up")
+        status.ailments.add(kind="slow_disk", text="has a slow disk")
+        nodes.append(show.Node(id=name, address="x:1", pid=1, state="up", status=status))
+    text = "\n".join(show.notes(nodes))
+    assert (text.count("has a slow disk"), text.count("Check the disk")) == (2, 1)
+
+
 def seen_by(**others: list[str]) -> list[show.Node]:
     """Return nodes that are up, each reporting the given states for n1, n2 and so on."""
     return [
