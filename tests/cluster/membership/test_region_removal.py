@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
+from kvnode.cli.cluster.node_files import exit_reason
 from kvnode.core.ring.types import Region
 from kvnode.runtime.settings import config
 from tests.support.processes.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
@@ -64,7 +65,7 @@ def test_one_command_removes_a_lost_region_without_a_majority(
         file.write_text(old_config)
         nodes.local.start(["n1"])
         until(lambda: nodes.node("n1").process() is None, what="the exit of the removed node")
-        assert "removed" in nodes.log("n1")
+        assert exit_reason(nodes.node("n1")).startswith("was removed")
 
 
 def test_a_majority_removes_a_lost_region_and_then_a_healthy_one(

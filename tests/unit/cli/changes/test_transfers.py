@@ -44,6 +44,12 @@ def test_transfers_reports_an_idle_cluster(run: Run, far: RebalancingCluster) ->
         )
 
 
+def test_an_idle_cluster_reports_a_pause(run: Run, far: RebalancingCluster) -> None:
+    far.node.topology.paused = True
+    status, out, _ = run("transfers", "--seeds", far.node.address)
+    assert (status, "no rebalancing" in out, "transfers --resume" in out) == (0, True, True)
+
+
 def test_each_partition_that_moves_is_listed(run: Run, far: RebalancingCluster) -> None:
     where = ("--seeds", far.node.address)
     far.looks = 10**6

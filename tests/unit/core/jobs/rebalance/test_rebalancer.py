@@ -8,14 +8,17 @@ from dataclasses import replace
 from kvnode.core.constants import DEPARTED_MAX
 from kvnode.core.jobs.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.jobs.rebalance.steps import due
+from kvnode.core.keys import Partition
 from kvnode.core.messages.events import Outbox
 from kvnode.core.ring.changes import AlterKeyspace, RemoveNode, changed
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import JournalEnd, Topology
+from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.steps import Tick
 from kvnode.runtime.peers.ballot_codec import decode_status, encode_status
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
+from tests.support.core.cluster import Cluster
 from tests.support.core.proposals import initial_topology
 from tests.support.core.services import TaskRig
 
@@ -148,3 +151,12 @@ def test_status_of_a_removed_member_is_forgotten() -> None:
 
 def test_plans_and_transfers_see_the_configured_disk_reserve() -> None:
     assert mover(GROWING)[0].view.min_free_bytes == 1 << 20
+
+
+def test_node_reports_at_once_that_a_partition_has_become_unproven() -> None:
+    cluster = Cluster(jobs=[JobName.REBALANCING])
+    cluster.advance(1)
+    cluster.sent.clear()
+    cluster[1].replica.proofs.mark_unproven([Partition(3)])
+    cluster.advance(0.01)
+    assert {status.unproven for status in cluster.messages(MemberStatus)} == {frozenset({3})}
