@@ -402,11 +402,17 @@ class Steps:
     def could_have_reported(self, node: NodeNumber, key: StorageKey, context: Context) -> bool:
         """Return whether a peer may rely on a node's report that its floors cover a context.
 
-        The floors must really have covered it. An earlier state counts only while the node is dead
-        or is known to have lost its floors, because the report may have been sent just before.
+        The floors must really have covered it. The report may have been sent just before the node
+        died or lost its floors. An earlier state therefore counts, but only while the node is dead,
+        a peer has not yet noticed its restart, or it is known to have lost its floors.
         """
-        is_dead = self._cluster.hosts[node].incarnation is None
-        if not is_dead and not self.has_floor_seen(node, key, context):
+        hosts = self._cluster.hosts
+        transports = filter(None, (host.transport for host in hosts.values()))
+        if not (
+            hosts[node].incarnation is None
+            or self.has_floor_seen(node, key, context)
+            or any(each.has_missed_end_of(node) for each in transports)
+        ):
             return False
         return self._judge.node_clock.has_ever_seen(node, key, context)
 

@@ -163,6 +163,38 @@ def test_acknowledgement_is_checked_against_the_replicas_that_its_coordinator_kn
     assert cluster.run(50_000, until=lambda: write.outcome == OK)
 
 
+@pytest.mark.parametrize("was_durable", [True, False])
+def test_acknowledgement_counts_after_a_handover_only_if_the_write_was_durable(seed, was_durable):
+    """The replicas drop the partition while their acknowledgements are in flight."""
+    world = World(seed)
+    cluster, stores = world.cluster, world.watch.stores
+    coordinator, *others = world.owners
+    for owner in others:
+        cluster.network.clog(owner, coordinator, 50_000)
+    write = Client(cluster, 1).put(b"k", b"v", at=coordinator, wait=False)
+    cluster.run(25_000)
+    for owner in others:
+        if not was_durable:
+            stores.give_up(owner, NAME)  # The next call then finds nothing that is durable.
+        stores.give_up(owner, NAME)
+    with nullcontext() if was_durable else pytest.raises(Broken, match="1-ok-is-durable"):
+        assert cluster.run(50_000, until=lambda: write.outcome == OK)
+
+
+def test_report_of_a_rolled_back_node_counts_only_until_its_peers_notice_the_restart(seed):
+    world = World(seed)
+    node, could_have_reported = world.owners[0], world.watch.steps.could_have_reported
+    name = struct.pack(">IQ", world.cluster.partition_of(NAME), 1)
+    world.watch.node_clock.note_synced(node, {name: struct.pack("<BQ", 1, 1)})
+    host = world.cluster.hosts[node]
+    host.stop()
+    host.start()
+    assert could_have_reported(node, NAME, ctx("a1"))
+    assert not could_have_reported(node, NAME, ctx("b1"))
+    world.cluster.run(50_000)
+    assert not could_have_reported(node, NAME, ctx("a1"))
+
+
 def test_correct_history_breaks_no_invariant(seed: int) -> None:
     world = World(seed)
     world.writes("a1")

@@ -281,6 +281,11 @@ class Transport:
         if (dialler := self._diallers.get(number)) is not None:
             dialler.peer.on_frame(data)
 
+    def has_missed_end_of(self, number: NodeNumber) -> bool:
+        """Return whether this node's stream to a peer leads to a process that has ended."""
+        dialler = self._diallers.get(number)
+        return bool(dialler and dialler.stream and dialler.stream.accepted_by.is_over)
+
     # ---- dialling ------------------------------------------------------------------------
 
     def connect(self, peer: Peer) -> None:
