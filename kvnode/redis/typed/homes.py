@@ -319,7 +319,9 @@ def _serve(
     except CommandError as error:
         # If this node can no longer serve, the next home can finish what is safe to repeat.
         is_interrupted = host.why_unable() and may_repeat(registered)
-        data = b"" if is_interrupted else _error_response(error)
+        # The command had no effect, and the next home may reach the replicas that this one cannot.
+        is_cut_off = error.code == "NOREPLICAS"
+        data = b"" if is_interrupted else _error_response(error, declined=is_cut_off)
     except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
         host.on_bug(request.procedure, bug)
         text = f"internal error in {_name_of(host, host.node.number)}; see its log"

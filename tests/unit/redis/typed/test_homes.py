@@ -158,6 +158,12 @@ def test_a_home_that_is_unreachable_or_declines_is_skipped(cluster):
     assert cluster.runs == [third]
 
 
+def test_a_home_that_reaches_too_few_replicas_passes_the_call_to_the_next(cluster):
+    cluster.reply = CommandError("n1 and n3 are down", "NOREPLICAS")
+    assert cluster.error(example_once).code == "NOREPLICAS"
+    assert tuple(cluster.runs) == cluster.replicas
+
+
 def test_only_a_repeatable_procedure_runs_again_after_its_home_has_died(cluster):
     first, second, _ = cluster.replicas
     cluster.fates[first] = "dies"
@@ -171,9 +177,9 @@ def test_a_failure_after_an_unanswered_run_is_uncertain_unless_the_procedure_rea
     assert cluster.error(example_repeatable).code == "UNCERTAIN"
     assert cluster.error(example_read).code == "TRYAGAIN"
     del cluster.fates[cluster.replicas[1]]
-    cluster.reply = CommandError("no quorum", "NOREPLICAS")
+    cluster.reply = CommandError("no space", "OOM")
     assert cluster.error(example_repeatable).code == "UNCERTAIN"
-    assert cluster.error(example_read).code == "NOREPLICAS"
+    assert cluster.error(example_read).code == "OOM"
 
 
 def test_nothing_runs_without_a_replica_or_while_a_member_is_too_old(cluster):
