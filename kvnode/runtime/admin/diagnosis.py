@@ -44,10 +44,7 @@ class Diagnosis(Collector):
             self._symptoms.sample(self._counters())
             self._symptoms.compare_clocks(self._clock_differences())
             self._log_changes()
-            slow = self._symptoms.slow_peers()
-            numbers = frozenset(x.number for x in self._links.peers.values() if x.id in slow)
-            self._node.coordinator.on_slow_peers(numbers)
-            self._pump.latches.on_slow_peers(numbers)
+            self._links.avoid(self._symptoms.slow_peers(), self._node.coordinator)
 
     def ailments(self) -> Iterator[Ailment]:
         """Yield the node's current ailments."""
@@ -114,16 +111,15 @@ class Diagnosis(Collector):
         }
 
     def _counters(self) -> Counters:
-        detector, peers = self._links.detector, self._links.peers
         return Counters(
             elapsed_s=time.monotonic(),
             ran_s=time.process_time(),
             waited_s=waited_seconds(),
-            stopped_s=detector.stalled_us / 1e6,
+            stopped_s=self._links.detector.stalled_us / 1e6,
             syncs=self._pump.syncs,
             slow_syncs=self._links.disk_stall.slow_syncs,
             fetched_keys=self._node.background.schedule.fetched_keys,
-            late_echoes={peers[node].id: x.late_echoes for node, x in detector.watched.items()},
+            late_echoes=self._links.late_echoes(),
             stalls=self._links.disk_stall.stalls,
             long_stalls=self._links.disk_stall.long_stalls,
         )

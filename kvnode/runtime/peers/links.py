@@ -14,7 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
 from kvnode.core.membership.liveness.detector import FailureDetector, PeerStateChange
@@ -29,6 +29,7 @@ from kvnode.core.messages.events import (
     PeerSuspect,
     PeerUp,
 )
+from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.partners import constantly_watched, peers_after
 from kvnode.core.ring.topology import Member, Topology
@@ -184,6 +185,16 @@ class Links:
         ]
         healthy = [peer for peer in able if self.detector.state(peer.number) is PeerState.UP]
         return [Target(peer.id, peer.address) for peer in healthy or able]
+
+    def late_echoes(self) -> dict[str, int]:
+        """Return how many heartbeats each watched peer has answered late, by its id."""
+        return {self.peers[node].id: x.late_echoes for node, x in self.detector.watched.items()}
+
+    def avoid(self, slow: Collection[str], coordinator: Coordinator) -> None:
+        """Let requests and latches avoid the peers with these ids, and no others."""
+        numbers = frozenset(peer.number for peer in self.peers.values() if peer.id in slow)
+        coordinator.on_slow_peers(numbers)
+        self._pump.latches.on_slow_peers(numbers)
 
     def beat(self, nodes: Iterable[NodeNumber] | None = None) -> None:
         """Send a heartbeat to some peers, or to all. A reply carries any newer topology."""

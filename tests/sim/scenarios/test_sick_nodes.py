@@ -23,6 +23,13 @@ def test_random_plan_with_a_sick_node_breaks_no_invariant(number):
     assert verdict.faults[plan.sickness] == 1
 
 
+@pytest.mark.parametrize("seed", [70046000463, 70046000658, 70046002023, 70047000423])
+def test_list_commands_avoid_a_home_with_a_lossy_link(seed):
+    plan = generate(seed)
+    assert (plan.sickness, plan.knobs.get("world redis")) == ("lossy link", 1)
+    assert run(plan).violation is None
+
+
 def test_long_run_meets_every_sickness():
     plans = [generate(SICKNESS_SEEDS + 8 * number) for number in range(len(SICKNESSES))]
     assert {plan.sickness for plan in plans} == SICKNESSES.keys()

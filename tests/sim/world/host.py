@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.membership.liveness.symptoms import SAMPLE_S, Counters, Symptoms
 from kvnode.core.messages.events import Event, Instant, NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
@@ -264,6 +265,24 @@ class Host:
             if other.transport is not None and self.is_member and other is not self:
                 other.transport.dial(self.number)
         self.serve_redis()
+        self._avoid_slow_peers(Symptoms(self._counters()))
+
+    def _avoid_slow_peers(self, symptoms: Symptoms) -> None:
+        """Keep sampling the links, as kvnode.runtime.admin.diagnosis does."""
+
+        def sample() -> None:
+            symptoms.sample(self._counters())
+            self.links.avoid(symptoms.slow_peers(), self.incarnation.coordinator)
+            self._avoid_slow_peers(symptoms)
+
+        self.later(int(1e6 * SAMPLE_S), sample)
+
+    def _counters(self) -> Counters:
+        return Counters(
+            elapsed_s=self._world.now_us / 1e6, ran_s=0, waited_s=0,
+            stopped_s=self.links.detector.stalled_us / 1e6, syncs=0, slow_syncs=0, fetched_keys=0,
+            late_echoes=self.links.late_echoes(),
+        )  # fmt: skip
 
     def _lose_memory(self) -> None:
         meta, incarnations = self._all(Family.META), self.disk.incarnations

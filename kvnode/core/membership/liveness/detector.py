@@ -257,7 +257,7 @@ class FailureDetector:
             return []
         peer.last_echo = number
         counted = _COUNTED[peer.state]
-        if counted and peer.beats and 4 * (at - peer.beats[0][1]) >= 3 * peer.timeouts.failover_us:
+        if peer.beats and 4 * (at - peer.beats[0][1]) >= 3 * peer.timeouts.failover_us:
             peer.late_echoes += 1
         while peer.beats and peer.beats[0][0] <= number:
             wait_us = at - peer.beats.popleft()[1]

@@ -95,7 +95,7 @@ class PeerHealth:
         self.last_beat = 0
         self.last_echo = 0
         self.late_echoes = 0
-        """How many echoes have taken most of `failover_ms`, while the peer was not down."""
+        """How many echoes have taken most of `failover_ms`, or longer."""
         self.beats: deque[tuple[int, int]] = deque(maxlen=WINDOW)
         """The number and send time of each heartbeat that has not been echoed yet."""
         self.round_trips = RoundTripWindow()

@@ -13,6 +13,10 @@ from typing import NamedTuple
 SAMPLE_S = 1.0
 _WINDOW, _ONSET = 20, 5
 """An ailment begins when this many of the latest samples have shown its symptom."""
+_REPEATED = 2
+"""An ailment ends below this many samples. A peer is avoided from this many on, since a command
+that has been passed to a lossy node cannot be taken back.
+"""
 _MINUTE = 60
 """The number of samples over which the disk's stalls are counted."""
 _STALLS, _LONG_STALLS = 3, 2
@@ -64,10 +68,15 @@ class Symptom:
         """Whether any recent sample has shown the symptom."""
         return any(self._seen)
 
+    @property
+    def is_repeated(self) -> bool:
+        """Whether several recent samples have shown the symptom."""
+        return sum(self._seen) >= _REPEATED
+
     def note(self, is_seen: bool) -> None:
         """Add a sample."""
         self._seen.append(is_seen)
-        self.is_lasting = sum(self._seen) >= (2 if self.is_lasting else _ONSET)
+        self.is_lasting = self.is_repeated if self.is_lasting else sum(self._seen) >= _ONSET
 
 
 class Symptoms:
@@ -86,8 +95,10 @@ class Symptoms:
 
     def slow_peers(self) -> list[str]:
         """Return the peers that keep responding late. If most do, the fault is this node's."""
-        slow = [peer for peer, symptom in self.slow_links.items() if symptom.is_lasting]
-        return slow if 2 * len(slow) <= len(self.slow_links) else []
+        links = self.slow_links
+        repeated = [peer for peer in links if links[peer].is_repeated]
+        lasting = [peer for peer in repeated if links[peer].is_lasting]
+        return next((slow for slow in (repeated, lasting) if 2 * len(slow) <= len(links)), [])
 
     def sample(self, now: Counters) -> None:
         """Judge the period since the previous sample."""

@@ -64,7 +64,20 @@ def test_slow_peer_is_avoided_unless_most_peers_seem_slow():
     patient = Patient()
     patient.live(5, late="n2")
     assert patient.symptoms.slow_peers() == ["n2"]
-    patient.live(5, late="n3")
+    patient.live(4, late="n3")
+    assert patient.symptoms.slow_peers() == ["n2"]
+    patient.live(1, late="n3")
+    assert patient.symptoms.slow_peers() == []
+
+
+def test_peer_is_avoided_from_its_second_delay_on_before_that_is_an_ailment():
+    patient = Patient()
+    patient.live(1, late="n2")
+    patient.live(3)
+    assert patient.symptoms.slow_peers() == []
+    assert not patient.live(1, late="n2")
+    assert patient.symptoms.slow_peers() == ["n2"]
+    patient.live(20)
     assert patient.symptoms.slow_peers() == []
 
 
