@@ -16,7 +16,7 @@ from kvnode.redis.values import rewrites
 from kvnode.redis.values.stored import Update
 from kvnode.runtime.clients.requests import Decision, WriteResult
 from kvproto.conditional import Verdict
-from kvproto.peer_pb2 import HomeRequest
+from kvproto.peer_pb2 import HomeRequest, HomeResponse
 from tests.unit.core.builders import regional_topology
 from tests.unit.redis.builders import PATIENT, fails
 from tests.unit.redis.grpc_streams import talking
@@ -83,13 +83,15 @@ async def test_a_home_includes_the_region_of_its_caller(site, command):
         request.region = "us"
         lose_link(site)
         serve(site.redis.host, request.SerializeToString(), response.set_result)
-        return (yield asyncio.wait_for(response, None))
+        responses.append(HomeResponse.FromString(data := (yield asyncio.wait_for(response, None))))
+        return data
 
+    responses = []
     lose_link(site, is_noticed=False)
     site.redis.host.neighbours = SimpleNamespace(call=call, notify=lambda *_: None)
-    redis = site.connect()
-    assert fails(await redis(command), "NOREPLICAS", "read quorum not met")
-    assert not fails(await redis(command))
+    assert not fails(await site.connect()(command)), "the caller's own replica is the last home"
+    assert {each.code for each in responses} == {"NOREPLICAS"}
+    assert "read quorum not met" in responses[0].message
 
 
 async def test_a_write_under_a_lease_is_repeated_in_a_region_that_its_majority_has_left_out(site):
