@@ -54,6 +54,12 @@ def has_ended(writer: int, now_ms: int) -> bool:
     return writer_end_ms(writer) <= now_ms
 
 
+def _begins_field(write: ClientWrite, count: CounterState) -> bool:
+    """Return whether an increment goes to a hash field that is new or deleted."""
+    is_absent = count.base is None or count.base.value is None
+    return is_absent and is_member(write.key) and not count.has_increments()
+
+
 @dataclass(slots=True)
 class Increment(Operation):
     """Changes a counter by storing a new running total for one writer (a client or node
@@ -185,6 +191,8 @@ class Increment(Operation):
     def _changes_base(self, write: ClientWrite, count: CounterState, now_ms: int) -> bool:
         if count.base is None and not self.expires_ms:
             return False
+        if _begins_field(write, count):
+            return True
         return self._restarts(count, now_ms) or self._sets_expiry(write, count)
 
     def _rebased(self, write: ClientWrite, record: Record, now_ms: int) -> CounterState:
@@ -197,12 +205,15 @@ class Increment(Operation):
             if (found := header.type_at(now_ms)) is not None:
                 raise InvalidWrite(wrong_type(found))
             return count.restarted(now_ms, self.expires_ms, is_sure=is_complete)
-        is_deleted = base is not None and base.value is None and not count.totals.folded
-        if not count.totals.of and (base is None or is_deleted) and is_member(write.key):
+        if _begins_field(write, count):
             # A tombstone's timestamp could be under the hash's watermark, although the command has
-            # seen no need for a restart: the replicas that it read may have purged the tombstone.
-            # This base resets nothing, so fields that begin on several nodes at once add up.
-            return merge(count, CounterState(CounterBase(write.timestamp, write.write_id, None)))
+            # seen no need for a restart: the replicas that it read may have purged the tombstone or
+            # the header. This base resets only what the tombstone did, so fields that begin on
+            # several nodes at once add up.
+            begun = CounterBase(write.timestamp, write.write_id, None)
+            if count.totals.of or count.totals.folded:
+                begun = begun._replace(cut=count.cut(), is_sure=True)
+            return merge(count, CounterState(begun))
         if base is not None and self._restarts(count, now_ms):
             return count.restarted(now_ms, self.expires_ms, is_sure=is_complete)
         if self.expires_ms and count == CounterState():

@@ -198,3 +198,22 @@ def test_a_field_begins_to_count_at_its_increment_and_not_at_an_old_tombstone(de
     change = write.operation.apply(write, deleted if is_local else EMPTY, owner.replica.site(key))
     assert change.version.timestamp == write.timestamp
     assert COUNTER.state_of(change.record.versions).value(WALL_MS) == b"5"
+
+
+def test_a_deleted_count_of_a_field_begins_anew_at_its_increment_on_every_node():
+    """The header may have been purged, so that the command knows no watermark."""
+    key = encode_key("default", b"hash") + MEMBER_MARK + b"hfield"
+
+    def applied(write, state):
+        owner = CounterReplica()
+        owner.replica.begin({key: None}, frozenset(), WALL_MS)
+        write = write._replace(remote=RemoteRecord(state, True))
+        return write.operation.apply(write, state, owner.replica.site(key))
+
+    counted = applied(increment(1, 1, key=key, ms=1), EMPTY).record
+    deleted = applied(put(is_delete=True, key=key, ms=2), counted).record
+    writes = [increment(1, 5 * n, key=key, ms=8 + n, writer=WRITER + n) for n in (1, 2)]
+    changes = [applied(write, deleted) for write in writes]
+    assert [each.version.timestamp for each in changes] == [each.timestamp for each in writes]
+    states = [COUNTER.state_of(each.record.versions) for each in changes]
+    assert merge(*states).value(WALL_MS) == b"15"
