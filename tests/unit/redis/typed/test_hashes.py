@@ -60,7 +60,7 @@ async def test_a_sweep_removes_deleted_counting_fields_and_keeps_restarted_ones(
     await redis.pipeline("HINCRBY k f 7", "HINCRBY k g 7", "DEL k", "HINCRBY k f 1")
     assert [await run_job(site, sweep, b"k") for _ in range(2)] == [1, 0]
     assert await stored_members(site, b"k") == 1
-    assert await redis.pipeline("HINCRBY k g 2", "HVALS k") == [2, [b"2", b"1"]]
+    assert await redis.pipeline("HINCRBY k g 2", "HVALS k") == [2, [b"1", b"2"]]
 
 
 async def test_conditional_commands_work_on_counting_and_deleted_fields(site):
