@@ -89,7 +89,7 @@ class RootsResponse(NamedTuple):
     def keeps_nothing_at(self, epoch: int) -> bool:
         """Return whether the responder keeps nothing under the topology of this epoch.
 
-        A responder with another topology cannot tell which of its records are leftover copies.
+        A responder with another topology may not know that it has become a former replica.
         """
         return self.keeps_nothing and self.epoch == epoch
 

@@ -14,8 +14,9 @@ SAMPLE_S = 1.0
 _WINDOW, _ONSET = 20, 5
 """An ailment begins when this many of the latest samples have shown its symptom."""
 _REPEATED = 2
-"""An ailment ends below this many samples. A peer is avoided from this many on, since a command
-that has been passed to a lossy node cannot be taken back.
+"""A peer is avoided while at least this many samples show late heartbeats. Avoidance begins before
+the ailment does, because a command cannot be withdrawn from a lossy node. An ailment ends when
+fewer samples than this show its symptom.
 """
 _MINUTE = 60
 """The number of samples over which the disk's stalls are counted."""
