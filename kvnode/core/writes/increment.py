@@ -209,7 +209,8 @@ class Increment(Operation):
             # A tombstone's timestamp could be under the hash's watermark, although the command has
             # seen no need for a restart: the replicas that it read may have purged the tombstone or
             # the header. This base resets only what the tombstone did, so fields that begin on
-            # several nodes at once add up.
+            # several nodes at once add up. Its cut must outrank a retry that knows of no counter,
+            # even after an incomplete read, because the old totals would otherwise count again.
             begun = CounterBase(write.timestamp, write.write_id, None)
             if count.totals.of or count.totals.folded:
                 begun = begun._replace(cut=count.cut(), is_sure=True)
