@@ -119,7 +119,7 @@ class Diagnosis(Collector):
             syncs=self._pump.syncs,
             slow_syncs=self._links.disk_stall.slow_syncs,
             fetched_keys=self._node.background.schedule.fetched_keys,
-            late_echoes=self._links.late_echoes(),
+            delays=self._links.delays(),
             stalls=self._links.disk_stall.stalls,
             long_stalls=self._links.disk_stall.long_stalls,
         )

@@ -20,6 +20,7 @@ from typing import Protocol
 from kvnode.core.membership.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.membership.liveness.disk_stall import DiskStall, can_be_spared
 from kvnode.core.membership.liveness.peer import PeerState
+from kvnode.core.membership.liveness.symptoms import Delays
 from kvnode.core.messages.events import (
     Instant,
     NodeNumber,
@@ -186,9 +187,12 @@ class Links:
         healthy = [peer for peer in able if self.detector.state(peer.number) is PeerState.UP]
         return [Target(peer.id, peer.address) for peer in healthy or able]
 
-    def late_echoes(self) -> dict[str, int]:
-        """Return how many heartbeats each watched peer has answered late, by its id."""
-        return {self.peers[node].id: x.late_echoes for node, x in self.detector.watched.items()}
+    def delays(self) -> dict[str, Delays]:
+        """Return the delays of each watched peer, by its id."""
+        return {
+            self.peers[node].id: Delays(health.late_echoes, health.silences)
+            for node, health in self.detector.watched.items()
+        }
 
     def avoid(self, slow: Collection[str], coordinator: Coordinator) -> None:
         """Let requests and latches avoid the peers with these ids, and no others."""

@@ -23,7 +23,7 @@ def test_random_plan_with_a_sick_node_breaks_no_invariant(number):
     assert verdict.faults[plan.sickness] == 1
 
 
-@pytest.mark.parametrize("seed", [70046000463, 70046000658, 70046002023, 70047000423])
+@pytest.mark.parametrize("seed", [70046000463, 70046000658, 70046002023, 70046004428, 70047000423])
 def test_list_commands_avoid_a_home_with_a_lossy_link(seed):
     plan = generate(seed)
     assert (plan.sickness, plan.knobs.get("world redis")) == ("lossy link", 1)

@@ -281,7 +281,7 @@ class Host:
         return Counters(
             elapsed_s=self._world.now_us / 1e6, ran_s=0, waited_s=0,
             stopped_s=self.links.detector.stalled_us / 1e6, syncs=0, slow_syncs=0, fetched_keys=0,
-            late_echoes=self.links.late_echoes(),
+            delays=self.links.delays(),
         )  # fmt: skip
 
     def _lose_memory(self) -> None:

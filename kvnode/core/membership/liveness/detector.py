@@ -460,6 +460,7 @@ class FailureDetector:
             peer.timeouts.silence_us, 2 * self._beat_us + peer.round_trips.longest_us()
         )
         if silent_us >= min(allowed_us, _LONGEST * peer.timeouts.silence_us):
+            peer.silences += 1
             return self._set(node, peer, PeerState.DOWN, "silent", at)
         if peer.state is PeerState.UP and peer.waiting_since != NOT_WAITING:
             sent_at = min(peer.waiting_since, peer.beats[0][1] if peer.beats else at)

@@ -49,6 +49,7 @@ class PeerHealth:
         "responding_since",
         "returns",
         "round_trips",
+        "silences",
         "state",
         "timeouts",
         "used_at",
@@ -96,6 +97,8 @@ class PeerHealth:
         self.last_echo = 0
         self.late_echoes = 0
         """How many echoes have taken most of `failover_ms`, or longer."""
+        self.silences = 0
+        """How often the peer has gone down because it did not respond on an open connection."""
         self.beats: deque[tuple[int, int]] = deque(maxlen=WINDOW)
         """The number and send time of each heartbeat that has not been echoed yet."""
         self.round_trips = RoundTripWindow()

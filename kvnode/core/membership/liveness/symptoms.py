@@ -16,7 +16,8 @@ _WINDOW, _ONSET = 20, 5
 _REPEATED = 2
 """A peer is avoided while at least this many samples show late heartbeats. Avoidance begins before
 the ailment does, because a command cannot be withdrawn from a lossy node. An ailment ends when
-fewer samples than this show its symptom.
+fewer samples than this show its symptom. A sample in which a peer has gone down by silence counts
+this many times, because a peer that is down shows no further symptoms until it is used again.
 """
 _MINUTE = 60
 """The number of samples over which the disk's stalls are counted."""
@@ -29,6 +30,13 @@ _RUN_SHARE = 0.15
 _STOPPED_SHARE, _WAITED_SHARE = 0.2, 0.8
 
 
+class Delays(NamedTuple):
+    """How often a peer has answered a heartbeat late, and how often it has gone down by silence."""
+
+    late_echoes: int = 0
+    silences: int = 0
+
+
 class Counters(NamedTuple):
     """A node's totals since it started.
 
@@ -38,11 +46,11 @@ class Counters(NamedTuple):
         waited_s: The time for which the event loop was ready to run, but had no CPU.
         stopped_s: The time by which the event loop's timers were late.
         syncs: The completed syncs of the write-ahead log.
-        slow_syncs: The syncs that were slow, as kvnode.core.membership.liveness.disk_stall counts
-        them. fetched_keys: The keys for which anti-entropy has brought a peer's record to this
-        node. late_echoes: The heartbeats that each watched peer has answered late, by its id.
-        stalls: The stalls of the disk, including brief ones. long_stalls: The stalls that lasted
-        for `silence_ms`.
+        slow_syncs: The syncs that kvnode.core.membership.liveness.disk_stall counts as slow.
+        fetched_keys: The keys for which anti-entropy has brought a peer's record to this node.
+        delays: The delays of each watched peer, by its id.
+        stalls: The stalls of the disk, including brief ones.
+        long_stalls: The stalls that lasted for `silence_ms`.
     """
 
     elapsed_s: float
@@ -52,7 +60,7 @@ class Counters(NamedTuple):
     syncs: int
     slow_syncs: int
     fetched_keys: int
-    late_echoes: Mapping[str, int]
+    delays: Mapping[str, Delays]
     stalls: int = 0
     long_stalls: int = 0
 
@@ -61,7 +69,7 @@ class Symptom:
     """One symptom's recent history. `is_lasting` is the verdict."""
 
     def __init__(self) -> None:
-        self._seen: deque[bool] = deque(maxlen=_WINDOW)
+        self._seen: deque[int] = deque(maxlen=_WINDOW)
         self.is_lasting = False
 
     @property
@@ -74,9 +82,9 @@ class Symptom:
         """Whether several recent samples have shown the symptom."""
         return sum(self._seen) >= _REPEATED
 
-    def note(self, is_seen: bool) -> None:
-        """Add a sample."""
-        self._seen.append(is_seen)
+    def note(self, weight: int) -> None:
+        """Add a sample, in which the symptom counts `weight` times."""
+        self._seen.append(weight)
         self.is_lasting = self.is_repeated if self.is_lasting else sum(self._seen) >= _ONSET
 
 
@@ -119,18 +127,22 @@ class Symptoms:
         is_stalling = self.stalls or stalls >= _STALLS or long_stalls >= _LONG_STALLS
         self.stalls = stalls if is_stalling else 0
         self.behind.note(now.fetched_keys > last.fetched_keys)
-        self._sample_links(last.late_echoes, now.late_echoes, is_starved=is_starved)
+        self._sample_links(last.delays, now.delays, is_starved=is_starved)
 
     def _sample_links(
-        self, before: Mapping[str, int], late: Mapping[str, int], *, is_starved: bool
+        self, before: Mapping[str, Delays], now: Mapping[str, Delays], *, is_starved: bool
     ) -> None:
         # Requests avoid a slow peer, which may thus cease to be watched. Its history fades out.
         fading = {peer: symptom for peer, symptom in self.slow_links.items() if symptom.is_seen}
-        self.slow_links = fading | {peer: self.slow_links.get(peer) or Symptom() for peer in late}
+        self.slow_links = fading | {peer: self.slow_links.get(peer) or Symptom() for peer in now}
         for peer, symptom in self.slow_links.items():
-            symptom.note(
-                not is_starved and peer in late and late[peer] > before.get(peer, late[peer])
-            )
+            old, new = before.get(peer), now.get(peer)
+            if is_starved or old is None or new is None:
+                symptom.note(0)
+            elif new.silences > old.silences:
+                symptom.note(_REPEATED)
+            else:
+                symptom.note(new.late_echoes > old.late_echoes)
 
     def compare_clocks(self, ahead_ms: Mapping[str, int]) -> None:
         """Judge the clock, given how far it is ahead of each reachable peer's, once per sample.

@@ -501,3 +501,19 @@ def test_state_changes_name_the_peer_and_the_reason(bench: Bench) -> None:
     assert leaving == (PeerSuspect(2), "stopping")
     assert lost == (PeerDown(2), "gone")
     assert opened == (PeerUp(2), "heard")
+
+
+def test_an_outage_on_an_open_connection_counts_as_a_delay_and_a_crash_does_not():
+    bench = Bench()
+    bench.open()
+    bench.run(S)
+    bench.lose()
+    bench.open(LATER_INCARNATION)
+    health = bench.detector.watched[2]
+    assert (health.silences, health.late_echoes) == (0, 0)
+    bench.answers = False
+    bench.run(2 * S)
+    assert bench.peer_state is PeerState.DOWN
+    bench.answers = True
+    bench.run(S)
+    assert (health.silences, health.late_echoes) == (1, 1)

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.membership.liveness.symptoms import Counters, Symptoms
+from kvnode.core.membership.liveness.symptoms import Counters, Delays, Symptoms
 
 
 class Patient:
     def __init__(self):
-        self.totals = Counters(0, 0, 0, 0, 0, 0, 0, {"n2": 0, "n3": 0})
+        self.totals = Counters(0, 0, 0, 0, 0, 0, 0, {"n2": Delays(), "n3": Delays()})
         self.symptoms = Symptoms(self.totals)
 
-    def live(self, seconds, late="", **each_second):
+    def live(self, seconds, late="", silent="", **each_second):
         """Take samples between which the counters grow as given, and return the ailments."""
         for _ in range(seconds):
             totals, growth = self.totals, {"elapsed_s": 1, **each_second}
             self.totals = totals._replace(
-                late_echoes={peer: n + (peer == late) for peer, n in totals.late_echoes.items()},
+                delays={
+                    peer: Delays(x.late_echoes + (peer == late), x.silences + (peer == silent))
+                    for peer, x in totals.delays.items()
+                },
                 **{name: getattr(totals, name) + more for name, more in growth.items()},
             )
             self.symptoms.sample(self.totals)
@@ -78,6 +81,16 @@ def test_peer_is_avoided_from_its_second_delay_on_before_that_is_an_ailment():
     assert not patient.live(1, late="n2")
     assert patient.symptoms.slow_peers() == ["n2"]
     patient.live(20)
+    assert patient.symptoms.slow_peers() == []
+
+
+def test_peer_is_avoided_for_a_while_after_one_outage_which_is_no_ailment():
+    patient = Patient()
+    assert not patient.live(1, late="n2", silent="n2")
+    assert not patient.live(1, late="n2")
+    assert not patient.live(17)
+    assert patient.symptoms.slow_peers() == ["n2"]
+    patient.live(2)
     assert patient.symptoms.slow_peers() == []
 
 
