@@ -145,6 +145,8 @@ class Watch:
     def on_start(self, node: NodeNumber) -> None:
         """Handle the start of a node, which may have lost data with the end of its log."""
         self.started_us = self._cluster.now_us
+        # The new process reuses the session numbers of requests that the old one left unanswered.
+        self._open_requests = {at: x for at, x in self._open_requests.items() if at[0] != node}
         self.steps.on_start(node)
         self.conditional.steps.on_start(node)
         self.node_clock.on_start(node)
