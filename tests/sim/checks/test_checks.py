@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -16,6 +17,8 @@ from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.jobs.conflicts.pruning import digest
 from kvnode.core.messages.background import Fence, Prune
 from kvnode.core.messages.events import (
+    ClientGet,
+    GetResult,
     Instant,
     ReplicaWrite,
     WriteKind,
@@ -33,6 +36,7 @@ from tests.sim.checks.invariants import (
 )
 from tests.sim.checks.staged import (
     NAME,
+    STRICT,
     World,
     ctx,
     holds_unseen,
@@ -447,6 +451,19 @@ def test_planted_violation_is_reported_under_its_invariant_name(
         plant(World(seed))
     assert found.value.invariant == name, str(found.value)
     assert str(seed) in str(found.value)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_response_is_checked_only_against_a_request_to_the_same_process(restarts, seed):
+    world = World(seed)
+    host = world.cluster.hosts[world.owners[0]]
+    get = ClientGet(1, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, b"", False)
+    world.watch.on_request(host.number, 1, get)
+    if restarts:
+        host.kill()
+        host.start()
+    with nullcontext() if restarts else pytest.raises(Broken):
+        world.watch.on_answer(host.number, 1, GetResult(get.id, b"of another key", b"", 0, 0, None))
 
 
 def test_report_of_differing_replicas_has_the_event_log_of_the_first_differing_key(

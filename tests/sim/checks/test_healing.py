@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from contextlib import nullcontext
 from typing import Any, cast
 
 import pytest
@@ -103,6 +104,21 @@ def test_final_read_is_retried_while_earlier_damage_is_being_repaired(seed: int)
 def test_first_of_the_two_final_reads_may_repair(seed: int) -> None:
     readers = cast("list[Client]", [FakeReader(b"a", repaired=(2,)), FakeReader(b"a")])
     read_in_full(Cluster(seed), readers, "default", b"k")
+
+
+@pytest.mark.parametrize("overlaps", [True, False])
+def test_nodes_must_be_idle_and_equal_at_one_instant(overlaps, seed, monkeypatch):
+    """The nodes are idle, and the replicas equal, in every other second."""
+    cluster = Cluster(seed)
+
+    def in_turn(phase):
+        return lambda world, *_: "not yet" if world.now_us // 1_000_000 % 2 == phase else ""
+
+    monkeypatch.setattr(healing, "busy", in_turn(0))
+    monkeypatch.setattr(healing, "describe_differences", in_turn(0 if overlaps else 1))
+    monkeypatch.setattr(healing, "_timeout_us", lambda world: 5_000_000)
+    with nullcontext() if overlaps else pytest.raises(Broken, match="8-nothing-waits"):
+        end_well(cluster, [])
 
 
 # ---- a node clock that is discarded during the final reads -----------------------------------
