@@ -517,12 +517,15 @@ class Server:
 
     async def _refill(self, stop: asyncio.Event) -> None:
         """Wait until a node in memory has its data back, so that the next node may restart."""
-        self.readiness.begin("the node is refilling its memory, which needs the other replicas")
         proofs = self.node.replica.proofs
         while not stop.is_set():
             is_expelled = self.node.number in self.node.topology.expelled
             if proofs.is_refilled or (self.identity.why_isolated and not is_expelled):
                 return
+            down = self._links.peers.keys() - self.node.coordinator.reachable
+            needed = down.difference(self.node.topology.expelled)
+            doing = "the node is refilling its memory, which needs the other replicas"
+            self.readiness.begin(self.node.coordinator.naming_down(doing, needed))
             await asyncio.sleep(_DRAIN_POLL_S)
 
     async def _drain(self, health: Health, deadline: float) -> None:

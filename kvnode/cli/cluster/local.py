@@ -28,7 +28,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -75,6 +75,8 @@ _REFUSES_S = 1.5
 """Seconds between status checks of nodes that are not ready yet. If all of them reject requests in
 two consecutive checks, the CLI stops waiting.
 """
+_DELAY_S = 5.0
+"""Seconds after which the reason why a node is not ready yet is worth reporting."""
 _READY_POLL_S = 0.02
 _POLLED_AT_ONCE = 3.0
 """How many starting nodes are asked whether they are ready in each `_READY_POLL_S`."""
@@ -277,11 +279,13 @@ class LocalCluster:
         *,
         timeout_s: float | None = None,
         on_ready: Callable[[str], None] = lambda name: None,
+        on_delay: Callable[[str, str], None] = lambda name, why: None,
     ) -> dict[str, str]:
         """Wait until each node is ready or dead; return the problem of each node that failed.
 
         The wait ends early if all remaining nodes have started but keep rejecting requests.
         By default it lasts `READY_TIMEOUT_S`, or longer if many nodes share this machine's CPUs.
+        If a node takes long, `on_delay` is called with its id and each new reason that it gives.
         """
         waiting = [self.nodes[name] for name in ids]
         if timeout_s is None:
@@ -289,9 +293,13 @@ class LocalCluster:
         failed: dict[str, str] = {}
         deadline = time.monotonic() + timeout_s
         next_poll, refused = time.monotonic() + _REFUSES_S, False
+        delayed_at, on_delay = time.monotonic() + _DELAY_S, cache(on_delay)
         while waiting and time.monotonic() < deadline:
             for node in tuple(waiting):
-                if self._is_settled(node, failed):
+                why = node.why_not_ready()
+                if why and time.monotonic() >= delayed_at:
+                    on_delay(node.id, why)
+                if why == "" or self._has_exited(node, failed):
                     waiting.remove(node)
                     if node.id not in failed:
                         on_ready(node.id)
@@ -352,9 +360,7 @@ class LocalCluster:
         _reap()
         return left
 
-    def _is_settled(self, node: LocalNode, failed: dict[str, str]) -> bool:
-        if node.why_not_ready() == "":
-            return True
+    def _has_exited(self, node: LocalNode, failed: dict[str, str]) -> bool:
         _reap()
         if node.process() is None:
             failed[node.id] = exit_reason(node)

@@ -109,7 +109,9 @@ def start(arguments: Arguments) -> int:
     )
     started = cluster.start([name])
     woken = cluster.wake([name])
-    failed = cluster.wait_ready([name])
+    failed = cluster.wait_ready(
+        [name], on_delay=lambda _, why: print(f"kvnode: waiting for {name}: {why}", file=sys.stderr)
+    )
     if failed:
         raise CommandError(f"{name} {failed[name]}")
     pid = cluster.pids()[name]

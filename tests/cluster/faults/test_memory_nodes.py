@@ -123,6 +123,21 @@ def test_full_nodes_refuse_puts_but_refill_a_peer_and_accept_deletes():
         assert db.get("more") == value
 
 
+def test_start_names_the_dead_peer_that_a_refill_waits_for(cluster):
+    nodes = cluster(3, settings=f"[limits]\nmemory_store_bytes = {1 << 28}\n")
+    with nodes.client() as db:
+        db.put("key", b"value", w=3)
+    nodes.kill("n1", "n3")
+    command = [*KVNODE, "start", "n1", "--data", str(nodes.local.directory)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment()) as start:
+        assert any("n3 is down" in line for line in start.stderr)
+        assert start.poll() is None
+        nodes.start("n3")
+        assert start.wait() == 0
+    with nodes.client() as db:
+        assert db.get("key") == b"value"
+
+
 def test_a_directory_with_durable_data_is_refused():
     with Cluster(1, links=False) as cluster:
         cluster.kill("n1")
