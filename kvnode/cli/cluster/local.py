@@ -76,7 +76,7 @@ _REFUSES_S = 1.5
 two consecutive checks, the CLI stops waiting.
 """
 _DELAY_S = 5.0
-"""Seconds after which the reason why a node is not ready yet is worth reporting."""
+"""Seconds to wait for a node before reporting why it is not ready yet."""
 _READY_POLL_S = 0.02
 _POLLED_AT_ONCE = 3.0
 """How many starting nodes are asked whether they are ready in each `_READY_POLL_S`."""
@@ -293,12 +293,13 @@ class LocalCluster:
         failed: dict[str, str] = {}
         deadline = time.monotonic() + timeout_s
         next_poll, refused = time.monotonic() + _REFUSES_S, False
-        delayed_at, on_delay = time.monotonic() + _DELAY_S, cache(on_delay)
+        report_at = time.monotonic() + _DELAY_S
+        report_once = cache(on_delay)
         while waiting and time.monotonic() < deadline:
             for node in tuple(waiting):
                 why = node.why_not_ready()
-                if why and time.monotonic() >= delayed_at:
-                    on_delay(node.id, why)
+                if why and time.monotonic() >= report_at:
+                    report_once(node.id, why)
                 if why == "" or self._has_exited(node, failed):
                     waiting.remove(node)
                     if node.id not in failed:

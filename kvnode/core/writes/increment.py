@@ -209,10 +209,11 @@ class Increment(Operation):
             # A tombstone's timestamp could be under the hash's watermark, although the command has
             # seen no need for a restart: the replicas that it read may have purged the tombstone or
             # the header. This base resets only what the tombstone did, so fields that begin on
-            # several nodes at once add up. Its cut must outrank a retry that knows of no counter,
-            # even after an incomplete read, because the old totals would otherwise count again.
+            # several nodes at once add up.
             begun = CounterBase(write.timestamp, write.write_id, None)
             if count.totals.of or count.totals.folded:
+                # A retry on a replica without the counter has no cut. If that attempt won, the
+                # deleted totals would count again, so `is_sure` is set after any read.
                 begun = begun._replace(cut=count.cut(), is_sure=True)
             return merge(count, CounterState(begun))
         if base is not None and self._restarts(count, now_ms):

@@ -66,7 +66,7 @@ def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
     while awaits_node_clock(world) and world.now_us < end_us:
         world.run(_STEP_US)
         _let_repairs_end(world)
-    # A periodic exchange may have begun during the last wait, and both must hold at one instant.
+    # An exchange may have begun meanwhile, so wait until the nodes are idle and equal together.
     wait_until(
         world, lambda: busy(world) or describe_differences(world, world.hosts), "8-nothing-waits"
     )

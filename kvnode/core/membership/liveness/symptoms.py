@@ -14,10 +14,9 @@ SAMPLE_S = 1.0
 _WINDOW, _ONSET = 20, 5
 """An ailment begins when this many of the latest samples have shown its symptom."""
 _REPEATED = 2
-"""A peer is avoided while at least this many samples show late heartbeats. Avoidance begins before
-the ailment does, because a command cannot be withdrawn from a lossy node. An ailment ends when
-fewer samples than this show its symptom. A sample in which a peer has gone down by silence counts
-this many times, because a peer that is down shows no further symptoms until it is used again.
+"""A peer is avoided while at least this many samples show late heartbeats, and an ailment ends when
+fewer samples show its symptom. Avoidance begins before the ailment does, because a command cannot
+be withdrawn from a lossy node. A single outage of a peer is enough, so it has this weight.
 """
 _MINUTE = 60
 """The number of samples over which the disk's stalls are counted."""
@@ -31,7 +30,7 @@ _STOPPED_SHARE, _WAITED_SHARE = 0.2, 0.8
 
 
 class Delays(NamedTuple):
-    """How often a peer has answered a heartbeat late, and how often it has gone down by silence."""
+    """How often a peer has answered a heartbeat late, or was marked down for not responding."""
 
     late_echoes: int = 0
     silences: int = 0
