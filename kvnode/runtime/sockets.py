@@ -1,4 +1,4 @@
-"""Opens the listening sockets for a node's ports, and sets up the accepted ones.
+"""Opens the listening sockets for a node's ports, and sets up and inspects the accepted ones.
 
 A host name is bound on every local address that it resolves to, and one success is enough. A hosts
 file maps localhost to `::1` even where IPv6 is disabled, as in most containers.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import select
 import socket
 from contextlib import suppress
 
@@ -20,6 +21,7 @@ _KEEPALIVE_OPTIONS = {
     "TCP_KEEPINTVL": 10,
     "TCP_KEEPCNT": 6,
 }
+_PEER_CLOSED = getattr(select, "POLLRDHUP", select.POLLHUP)
 _ABSENT = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The errors for an address, or an address family, that this machine does not have."""
 
@@ -69,6 +71,30 @@ def keep_alive(transport: asyncio.Transport) -> None:
         for name, value in _KEEPALIVE_OPTIONS.items():
             if hasattr(socket, name):
                 own.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def has_sent_eof(transport: asyncio.Transport) -> bool:
+    """Return whether the other end has ended its output, even if the node has not read that far.
+
+    A reset alone does not count. Linux reports a reset that follows the end as EPIPE instead.
+    """
+    if not _has_event(transport, _PEER_CLOSED):
+        return False
+    error: int = transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    return error != errno.ECONNRESET
+
+
+def has_failed(transport: asyncio.Transport) -> bool:
+    """Return whether the other end has reset a connection, or the kernel has given up on it."""
+    return _has_event(transport, select.POLLHUP)
+
+
+def _has_event(transport: asyncio.Transport, event: int) -> bool:
+    if transport.is_closing() or (own := transport.get_extra_info("socket")) is None:
+        return False
+    poller = select.poll()
+    poller.register(own.fileno(), event)
+    return any(events & event for _, events in poller.poll(0))
 
 
 def host_of(transport: asyncio.Transport) -> str:

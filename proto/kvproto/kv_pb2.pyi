@@ -2128,7 +2128,8 @@ class CommandsRequest(_message.Message):
     """If set, a node of another cluster refuses the request as UNAVAILABLE."""
     cancel: _builtins.bool
     """Instead of being a request, this message ends the running request with the same id. That request then fails as
-    UNCERTAIN, and the items that it has popped from lists are given back. If it has already ended, its response stands.
+    UNCERTAIN, and the items that it has popped from lists are given back. If it has already ended, its response stands,
+    but `pop_in_doubt` applies to the items of a response that the node had not finished sending.
     """
     consistency: _builtins.str
     """As in GetRequest."""

@@ -180,8 +180,7 @@ class Stream(asyncio.Protocol):
         """Return the number of written bytes that the peer's kernel has not acknowledged yet."""
         if self._status is not None:
             return 0
-        kept = sum(map(len, self._connection.unsent)) + self._transport.get_write_buffer_size()
-        return kept + _kernel_queue_bytes(self._transport.get_extra_info("socket"))
+        return sum(map(len, self._connection.unsent)) + unacknowledged_bytes(self._transport)
 
     def cancel(self) -> None:
         """Abort the stream at once."""
@@ -468,11 +467,16 @@ def _shut(own: socket.socket) -> None:
         same.shutdown(socket.SHUT_RDWR)
 
 
-def _kernel_queue_bytes(own: socket.socket) -> int:
-    """Return the bytes in the kernel's send queue: unsent or unacknowledged."""
-    with suppress(OSError):  # not supported on every system
-        return int.from_bytes(ioctl(own.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
-    return 0
+def unacknowledged_bytes(transport: asyncio.Transport) -> int:
+    """Return the number of bytes that were written to a transport, and may not have arrived.
+
+    Only Linux reports the bytes in the kernel's send queue.
+    """
+    count = transport.get_write_buffer_size()
+    if (own := transport.get_extra_info("socket")) is not None:
+        with suppress(OSError):
+            count += int.from_bytes(ioctl(own.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
+    return count
 
 
 async def dial(

@@ -174,6 +174,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """Return how many bytes are unsent."""
         return self._below.get_write_buffer_size() + sum(map(len, self._early_data or ()))
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Set the limits for flow control, which the transport below applies."""
+        self._below.set_write_buffer_limits(high, low)
+
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         """Replace the application protocol."""
         self._above = cast("asyncio.Protocol", protocol)

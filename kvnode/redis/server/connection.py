@@ -26,6 +26,7 @@ from kvnode.redis.execution.resends import ResendGuard
 from kvnode.redis.procedures.driver import Driver
 from kvnode.redis.protocol.parser import CommandParser, HttpRequest, ProtocolError
 from kvnode.redis.protocol.replies import Reply, encode, error_line
+from kvnode.redis.server.receipts import Receipts
 from kvnode.redis.state.logins import NOBODY
 from kvnode.redis.state.session import Session
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
@@ -43,12 +44,6 @@ WAVE_BYTES = 4 << 20
 """A wave ends at this size of its commands, and at this expected size of its replies."""
 STALL_S = 10.0
 """How long the node waits for a client that is closing, or that only writes and never reads."""
-RECEIPT_MS = 1_000
-"""How long the work that follows a blocking command waits for the client's next command.
-
-A consumer such as Celery records an item elsewhere before it asks for the next one. If this node
-dies in between, that write fails, and only the pop's claim keeps the item from being lost.
-"""
 _FIRST_WAVE_COMMANDS = 32
 """The size limit of a connection's first wave, when nothing is known about its replies."""
 _SLICE_BYTES = 16 << 10
@@ -128,8 +123,8 @@ class RedisConnection(asyncio.Protocol):
         """Whether nothing more is written."""
         self._has_dropped_input = self._has_hung_up = False
         self._timer: asyncio.TimerHandle | None = None
-        self._receipt_timer: asyncio.TimerHandle | None = None
         self.session = open_session(self)
+        self._receipts = Receipts(transport, self.session, self._advance)
 
     def start(self, first: bytes) -> None:
         """Begin to serve the connection. `first` holds the bytes that were already read from it."""
@@ -189,7 +184,7 @@ class RedisConnection(asyncio.Protocol):
         self.session.interrupt()
         self._drop_input()
         self._set_timer(None)
-        self._on_receipt()
+        self._receipts.on_connection_lost()
         self._shared.unread_output.forget(self)
         self._ticket.release()
         if self.session.login is not None:
@@ -249,7 +244,7 @@ class RedisConnection(asyncio.Protocol):
         self._is_advancing, self._work, self.active_at = True, 0, monotonic()
         try:
             while not (self._is_running or self.is_closing or self._is_scheduled):
-                if self._is_write_paused and self._waits_for_reader():
+                if self._waits_for_reader():
                     break
                 if self._work >= _TURN_WORK and self._is_turn_over():
                     self._schedule()
@@ -258,8 +253,7 @@ class RedisConnection(asyncio.Protocol):
                     break
                 elif (wave := self._next_wave()).calls:
                     self._is_running = has_begun = True
-                    if self._receipt_timer is not None:
-                        self._on_receipt()
+                    self._receipts.on_next_command()
                     session.host.totals.commands += len(wave.calls)
                     self._running, steps = wave.calls, wave.run(session, may_postpone=True)
                     self._shared.driver.run(steps, session.caller, self._on_replies)
@@ -284,7 +278,8 @@ class RedisConnection(asyncio.Protocol):
         return monotonic() - self.active_at > _TURN_S
 
     def _waits_for_reader(self) -> bool:
-        return self._is_write_paused and self.unsent_bytes > UNREAD_BYTES_MAX
+        is_full = self._is_write_paused and self.unsent_bytes > UNREAD_BYTES_MAX
+        return is_full or self._receipts.awaits_acknowledgement
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -364,21 +359,10 @@ class RedisConnection(asyncio.Protocol):
 
     def _follow_up(self) -> None:
         """Write the replies, and start or schedule the work that waits for them."""
-        self._flush()
-        session = self.session
-        is_lost = self._has_hung_up or self._is_finished or self._transport.is_closing()
-        if is_lost or not session.follow_ups[-1].awaits_receipt:
-            session.on_replied(is_lost=is_lost)
+        if self._has_hung_up or self._is_finished:
+            self.session.on_replied(is_lost=True)
         else:
-            delay_ms = min(RECEIPT_MS, session.host.limits.pop_in_doubt_ms / 4)
-            self._receipt_timer = self._loop.call_later(delay_ms / 1_000, self._on_receipt)
-
-    def _on_receipt(self) -> None:
-        """Start the work that waits for a sign that the client has its reply, if there is any."""
-        if self._receipt_timer is not None:
-            self._receipt_timer.cancel()
-            self._receipt_timer = None
-            self.session.on_replied(is_lost=False)
+            self._receipts.send(self._flush)
 
     def _flush(self) -> None:
         if not self._out:
@@ -478,8 +462,12 @@ class RedisConnection(asyncio.Protocol):
         """
         if self._is_finished:
             return
+        self._receipts.on_closing()
+        if self._receipts.awaits_acknowledgement:
+            if self._timer is None:
+                self._set_timer("")
+            return
         self._is_finished = True
-        self._on_receipt()
         may_send_more = self._has_dropped_input or self.input_bytes or self.unsent_bytes
         self._drop_input()
         self._set_timer("")

@@ -115,6 +115,14 @@ class RunningRequest(NoConnection):
         self.is_abandoned = True
         self.close()
 
+    def leave_in_doubt(self) -> None:
+        """Keep the popped items claimed, because the caller may or may not get the response.
+
+        `pop_in_doubt` then applies. The response to an abandoned request has no items.
+        """
+        if not self.is_abandoned:
+            self.session.follow_ups.clear()
+
     def send_away(self, why: str) -> None:
         """End the request as soon as possible, so that its caller tries another node."""
         self._why_sent_away = why

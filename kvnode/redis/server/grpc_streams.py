@@ -102,6 +102,8 @@ class _CommandStream(CallStream[_Response]):
         self._shared, self._host, self._caller, self._login = shared, shared.host, caller, login
         self._loop = asyncio.get_running_loop()
         self._running: dict[int, RunningRequest] = {}
+        self._unconfirmed: dict[int, RunningRequest] = {}
+        """The requests that have ended, and whose popped items are still claimed."""
         self._request_bytes = self._reply_bytes = self._held_bytes = 0
         self._why_sent_away = ""
         self._leave_timer: asyncio.TimerHandle | None = None
@@ -136,6 +138,8 @@ class _CommandStream(CallStream[_Response]):
         if message.cancel:
             if (running := self._running.get(message.id)) is not None:
                 running.abandon()
+            elif (ended := self._unconfirmed.get(message.id)) is not None:
+                ended.leave_in_doubt()
         else:
             try:
                 size = size_of(message, len(data))
@@ -212,6 +216,8 @@ class _CommandStream(CallStream[_Response]):
         self._shared.running -= 1
         self._shared.requests.give_back(size)
         self._request_bytes -= size
+        if request.session.follow_ups:
+            self._unconfirmed[request.response.id] = request
         self._respond(request)
 
     def _abandon_calls(self) -> None:
@@ -242,13 +248,20 @@ class _CommandStream(CallStream[_Response]):
         if isinstance(response, RunningRequest):
             self._shared.replies.give_back(response.reserved_bytes)
             self._reply_bytes -= response.reserved_bytes
-            if delivery is Delivery.UNCERTAIN and not response.is_abandoned:
-                # The reply may have arrived, so its items stay claimed and `pop_in_doubt` applies.
-                response.session.follow_ups.clear()
+            if delivery is Delivery.UNCERTAIN:
+                response.leave_in_doubt()
             is_lost = response.is_abandoned or delivery is not Delivery.SENT
-            response.session.on_replied(is_lost=is_lost)
+            if is_lost or not response.session.follow_ups:
+                self._settle(response, is_lost)
+            else:
+                # The next pass first reads a cancellation that waited while the process was paused.
+                self._loop.call_soon(self._settle, response, is_lost)
         if delivery is Delivery.SENT and self._why_sent_away and not self.is_busy:
             self._leave_timer = self._loop.call_later(_LEAVE_S, self.end)
+
+    def _settle(self, request: RunningRequest, is_lost: bool) -> None:
+        self._unconfirmed.pop(request.response.id, None)
+        request.session.on_replied(is_lost=is_lost)
 
 
 def _refusal(wire_id: int, why: InvalidOperation) -> kv_pb2.CommandsResponse:

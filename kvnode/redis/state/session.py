@@ -313,11 +313,11 @@ class Session:
         steps begin at once. A CommandError ends them silently.
 
         After a blocking command, a Redis connection also waits briefly for its client's next
-        command (kvnode.redis.server.connection.RECEIPT_MS).
+        command (kvnode.redis.server.receipts).
 
         Args:
             steps: A generator that has not been started.
-            if_lost: Runs instead if the connection has closed, so that the reply was not written.
+            if_lost: Runs instead if the reply cannot reach the client.
         """
         self.follow_ups.append(FollowUp(steps, if_lost, self.waiter is not None))
         if not self.client.reports_replies:

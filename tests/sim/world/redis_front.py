@@ -129,6 +129,9 @@ class Connection:
     def get_write_buffer_size(self) -> int:
         return 0
 
+    def set_write_buffer_limits(self, high: int) -> None:
+        """Do nothing, because no output is buffered."""
+
     def is_closing(self) -> bool:
         return self._is_closed
 

@@ -50,6 +50,9 @@ class MemoryTransport(asyncio.Transport):
     def get_write_buffer_size(self):
         return 0
 
+    def set_write_buffer_limits(self, high=None, low=None):
+        """Do nothing: no output is buffered."""
+
     def can_write_eof(self):
         return True
 

@@ -92,6 +92,9 @@ class FakeConnection(asyncio.Transport):
     def get_write_buffer_size(self) -> int:
         return self.unsent_bytes
 
+    def set_write_buffer_limits(self, high=None, low=None) -> None:
+        """Do nothing, because a test calls `pause_writing` itself."""
+
     def pause_reading(self) -> None:
         self.is_read_paused = True
 

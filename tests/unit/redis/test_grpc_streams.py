@@ -176,6 +176,25 @@ async def test_an_item_whose_reply_may_have_arrived_is_not_given_back(site):
     assert await redis("LPOP", "q") == b"b"
 
 
+@pytest.mark.parametrize("cancels", [True, False])
+@pytest.mark.site(pop_in_doubt_ms=3_600_000)
+async def test_an_item_stays_claimed_if_a_cancellation_crosses_its_response(site, cancels):
+    await site.connect()("RPUSH", "q", "a")
+    async with talking(site) as talk:
+        write = talk.write
+
+        async def write_late(*messages):
+            if cancels:
+                talk.send(id=1, cancel=True)
+            await write(*messages)
+
+        talk.write = write_late
+        assert values(await talk("LPOP q", id=1)) == [b"a"]
+    await until(lambda: site.redis.is_idle)
+    with site.redis.host.lists.use("default", b"q") as memory:
+        assert len(memory.claims) == cancels
+
+
 @pytest.mark.site(redis_connections=4)
 async def test_one_stream_cannot_take_all_the_capacity_for_running_requests(site):
     async with talking(site) as greedy:

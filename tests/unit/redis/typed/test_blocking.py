@@ -1,6 +1,7 @@
 """How blocked commands wait, are woken and end, with a command that pops from a Python list."""
 
 import asyncio
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +10,7 @@ from kvnode.core.ring.rights import Right, Role, User
 from kvnode.redis.execution import table
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.protocol.replies import CommandError, WrongType
-from kvnode.redis.server import connection
+from kvnode.redis.server import receipts
 from kvnode.redis.state.session import node_session
 from kvnode.redis.state.waiters import INTEREST_MS, Waiter, Waiters, topic_of
 from kvnode.redis.typed import blocking
@@ -197,7 +198,7 @@ async def test_follow_ups_run_after_the_reply_of_a_whole_transaction(site, queue
 async def test_the_follow_up_of_a_blocking_command_waits_for_a_sign_of_receipt(
     site, queue, monkeypatch, sign
 ):
-    monkeypatch.setattr(connection, "RECEIPT_MS", 1 if sign == "time" else 3_600_000)
+    monkeypatch.setattr(receipts, "RECEIPT_MS", 1 if sign == "time" else 3_600_000)
     redis = site.connect()
     queue.items.append(b"item")
     assert await redis("TAKE", "k", 0) == b"item"
@@ -219,6 +220,33 @@ async def test_a_follow_up_learns_that_the_client_left_during_the_attempt(site, 
     push(site, queue, b"item")
     await until(lambda: queue.log)
     assert (queue.log, redis.written) == ([("lost", b"item")], b"")
+
+
+@pytest.mark.parametrize("why", ["half-close", "time"])
+@pytest.mark.parametrize(
+    ("end", "setting", "result"),
+    [("arrives", "requeue", "sent"), ("breaks", "requeue", "lost"), ("breaks", "drop", "sent")],
+)
+async def test_a_follow_up_waits_until_the_reply_has_arrived(
+    site, queue, monkeypatch, why, end, setting, result
+):
+    monkeypatch.setattr(receipts, "RECEIPT_MS", 1 if why == "time" else 3_600_000)
+    site.redis.host.limits = replace(site.limits, pop_in_doubt=setting, pop_in_doubt_ms=3_600_000)
+    redis = site.connect()
+    queue.items.append(b"item")
+    redis.unsent_bytes = 1
+    if why == "half-close":
+        queue.during_attempt = redis.protocol.eof_received
+    assert await redis("TAKE", "k", 0) == b"item"
+    await until(lambda: redis.protocol._receipts.awaits_acknowledgement)
+    assert (queue.log, redis.is_closed) == ([], False)
+    if end == "arrives":
+        redis.unsent_bytes = 0
+    else:
+        redis.abort()
+    await until(lambda: queue.log)
+    assert queue.log == [(result, b"item")]
+    assert redis.is_closed == (why == "half-close" or end == "breaks")
 
 
 class TwoNodes:
