@@ -22,6 +22,9 @@ class Neighbours(Protocol):
         call also ends without a response as soon as the node is suspected.
         """
 
+    def has_just_responded(self, node: int) -> bool:
+        """Return whether a node has responded to any request within the last few milliseconds."""
+
     def notify(self, node: int, notice: bytes) -> None:
         """Have a node run `Waiters.on_notice`. The notice may be lost."""
 
@@ -47,6 +50,10 @@ class LinkedNeighbours:
             request, timeout_s, lambda data: _resolve(response, data), is_optional=is_optional
         )
         return (yield from wait(_result_of(response)))
+
+    def has_just_responded(self, node: int) -> bool:
+        """Return whether a response has just arrived over the link to a node."""
+        return (calls := self._calls_to(node)) is not None and calls.has_just_responded
 
     def notify(self, node: int, notice: bytes) -> None:
         """Send a notice over the link to a node, if there is one."""

@@ -114,17 +114,49 @@ def call_home(
     Raises:
         CommandError: The procedure raised it, or no home has answered.
     """
-    host, registered = session.host, PROCEDURES[procedure.__name__]
+    host = session.host
     _require_support(host)
-    replicas = replicas_of(host.node.topology, session.keyspace, key)
-    generation, request = _generation(host, session.keyspace), b""
+    homes = _healthy_first(host, replicas_of(host.node.topology, session.keyspace, key))
+    generation = _generation(host, session.keyspace)
+    if len(homes) > 1 and (yield from _fails_to_respond(host, homes[0])):
+        try:
+            return (yield from _call(session, key, procedure, arguments, homes[1:], generation))
+        except CommandError as error:
+            # These errors mean that the procedure had no effect, and the first home may be back.
+            if error.code not in ("TRYAGAIN", "NOREPLICAS"):
+                raise
+    return (yield from _call(session, key, procedure, arguments, homes, generation))
+
+
+def _fails_to_respond(host: Host, node: int) -> Steps[bool]:
+    """Ping a peer that has not just responded, and return whether it is suspected meanwhile.
+
+    A call cannot be taken back. If its home is frozen, it keeps the key's latch until the link is
+    closed, and may end as UNCERTAIN. A ping can be abandoned, but costs too much across regions.
+    """
+    own = host.node.number
+    if node == own or host.neighbours.has_just_responded(node):
+        return False
+    if host.node.topology.is_remote(own, node) or not host.node.coordinator.is_healthy(node):
+        return False
+    # A release that does not know the procedure declines it, which is a response too.
+    request = _request("", 0, b"", ping, [])
+    return not (yield from host.neighbours.call(node, request, CALL_TIMEOUT_S, is_optional=True))
+
+
+def _call(
+    session: Session, key: bytes, procedure: Procedure, arguments: list[bytes], homes: list[int],
+    generation: int,
+) -> Steps[Reply]:  # fmt: skip
+    """Run a procedure at the first of `homes` that accepts it."""
+    host, registered, request = session.host, PROCEDURES[procedure.__name__], b""
     region = session.scope().regions[0] if host.node.topology.is_multi_region else ""
     whole = session.whole
     must_finish = whole is not None and whole.must_finish
     silent = ""  # The first home that may have run the procedure without responding.
     error = CommandError("no replica of the key is reachable", "NOREPLICAS")
     try:
-        for node in _healthy_first(host, replicas):
+        for node in homes:
             if node == host.node.number:
                 if host.why_unable():
                     continue
@@ -264,6 +296,13 @@ def _error_in(response: HomeResponse) -> CommandError:
 
 
 # ---- at the home ---------------------------------------------------------------------------
+
+
+@home_procedure(reads=True)
+def ping(session: Session, _: bytes, arguments: list[bytes]) -> Steps[Reply]:
+    """Do nothing. The response shows that this node is running."""
+    yield from ()
+    return None
 
 
 def serve(host: Host, data: bytes, respond: Callable[[bytes], None]) -> None:

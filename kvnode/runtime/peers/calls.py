@@ -29,6 +29,8 @@ PIECE_BYTES = 128 << 10
 """A frame takes no further piece once it has this many bytes, and no piece is longer."""
 NOTICES_MAX = 16_384
 """The most notices that wait for one peer. Further ones are dropped."""
+_RECENT_US = 10_000
+"""For this long, a response counts as proof that the peer is running."""
 _OVERHEAD_BYTES = 256
 """The memory that a message needs besides its bytes."""
 NO_RESPONSE: Final = b""
@@ -131,6 +133,13 @@ class OutgoingCalls:
         self._last_id = 0
         self.optional: dict[int, None] = {}
         """The ids of the pending calls that end as soon as the peer is suspected."""
+        self.responded_us = -_RECENT_US
+        """When the peer last responded to a call or another request. The link sets this."""
+
+    @property
+    def has_just_responded(self) -> bool:
+        """Whether the peer has responded so recently that it is very probably still running."""
+        return self._clock.now_us() - self.responded_us < _RECENT_US
 
     @property
     def are_pending(self) -> bool:
@@ -150,12 +159,13 @@ class OutgoingCalls:
         The caller of an optional call can do without the response of a suspected peer.
         """
         self._last_id = call_id = self._last_id + 1
+        if is_optional:  # This comes first, because the stream may write the frame at once.
+            self.optional[call_id] = None
         if self._pieces.offer(call_id, request):
             timer = self._clock.call_later(timeout_s, lambda: self._abandon(call_id))
             self._pending[call_id] = on_response, timer
-            if is_optional:
-                self.optional[call_id] = None
         else:
+            self.optional.pop(call_id, None)
             on_response(None)
 
     def notify(self, notice: bytes) -> None:

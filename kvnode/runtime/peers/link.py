@@ -410,6 +410,7 @@ class Peer:
             self.publications.on_delivered()
         if frame.call_pieces:
             had_optional = bool(self.calls.optional)
+            self.calls.responded_us = self._clock.now_us()
             self.calls.take(frame)
             if had_optional and not self.is_remote:
                 self._on_responses(())
@@ -453,9 +454,8 @@ class Peer:
     def _on_responses(self, responses: Iterable[PeerMessage]) -> None:
         self.in_flight.end(responses)
         has_more = not self.in_flight.is_empty or bool(self.calls.optional)
-        if changes := self._detector.on_responses(
-            self.number, self._clock.now_us(), has_more=has_more
-        ):
+        self.calls.responded_us = now = self._clock.now_us()
+        if changes := self._detector.on_responses(self.number, now, has_more=has_more):
             self._report(changes)
         if self.link.outgoing is not None:
             self.link.outgoing.poll()

@@ -3,6 +3,7 @@
 import pytest
 
 from kvnode.core.requests.latches import requester
+from kvnode.redis.typed.homes import replicas_of
 from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging
 from tests.sim.workloads.latch_workload import SECOND_US, LatchWorkload
 
@@ -41,6 +42,22 @@ def test_latches_of_a_failed_node_are_soon_free(stage, holder, fault, seconds):
     getattr(stage.world.hosts[holder], fault)()
     assert stage.world.run(int(seconds * SECOND_US), until=lambda: waiting.outcome is not None)
     assert waiting.reply == 1
+
+
+@pytest.mark.parametrize("caller", [1, 2])
+@pytest.mark.parametrize("delay_s", [0.02, 0.5])
+def test_push_that_begins_after_its_home_has_frozen_goes_to_the_next_home(stage, caller, delay_s):
+    # Nodes 1 and 2 take their latches at each other, so no latch request reveals that 3 is frozen.
+    topology = stage.world.hosts[caller].redis.service.host.node.topology
+    keys = (f"{KEY}{number}" for number in range(100))
+    key = next(key for key in keys if replicas_of(topology, "default", key.encode())[0] == 3)
+    stage.call(caller, f"RPUSH {key} a")
+    stage.run(1)
+    stage.world.hosts[3].pause()
+    stage.run(delay_s)
+    push = stage.begin(caller, f"RPUSH {key} b")
+    assert stage.world.run(SECOND_US // 2, until=lambda: push.outcome is not None)
+    assert push.reply == 2
 
 
 def test_running_command_replaces_the_latch_that_a_restarted_replica_has_forgotten(stage):

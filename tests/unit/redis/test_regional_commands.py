@@ -88,7 +88,9 @@ async def test_a_home_includes_the_region_of_its_caller(site, command):
 
     responses = []
     lose_link(site, is_noticed=False)
-    site.redis.host.neighbours = SimpleNamespace(call=call, notify=lambda *_: None)
+    site.redis.host.neighbours = SimpleNamespace(
+        call=call, notify=lambda *_: None, has_just_responded=lambda _: True
+    )
     assert not fails(await site.connect()(command)), "the caller's own replica is the last home"
     assert {each.code for each in responses} == {"NOREPLICAS"}
     assert "read quorum not met" in responses[0].message

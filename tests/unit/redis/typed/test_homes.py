@@ -28,6 +28,8 @@ class Cluster:
     def __init__(self, ring: Topology):
         self.runs, self.bugs, self.fates, self.unhealthy = [], [], {}, set()
         self.slow, self.scarce = set(), set()
+        self.idle, self.pings = set(), []
+        """The nodes that have not just responded, and those that were pinged."""
         self.reply = b"done"
         self.hosts = {member.number: self._host(ring, member.number) for member in ring.members}
         self.replicas = replicas_of(ring, "default", b"k")
@@ -36,6 +38,7 @@ class Cluster:
     def _host(self, ring, number):
         coordinator = SimpleNamespace(
             can_coordinate=lambda n: n not in self.unhealthy,
+            is_healthy=lambda n: n not in self.unhealthy,
             reachable=(),
             slow_last=lambda nodes: sorted(nodes, key=self.slow.__contains__),
         )
@@ -49,8 +52,15 @@ class Cluster:
             on_bug=lambda name, _: self.bugs.append(name),
         )  # fmt: skip
 
-    def call(self, node, request, _timeout_s):
+    def has_just_responded(self, node):
+        return node not in self.idle
+
+    def call(self, node, request, _timeout_s, *, is_optional=False):
         yield from ()
+        if is_optional:
+            self.pings.append(node)
+            if self.fates.get(node) == "pauses":
+                return b""
         if self.fates.get(node) == "unsent":
             return None
         responses = []
@@ -105,6 +115,44 @@ def test_every_node_chooses_the_first_healthy_replica(cluster):
     cluster.unhealthy.add(cluster.replicas[0])
     cluster.run(example_once)
     assert cluster.runs == [cluster.replicas[0]] * 5 + [cluster.replicas[1]]
+
+
+def test_a_home_is_pinged_only_if_it_has_not_just_responded(cluster):
+    first = cluster.replicas[0]
+    cluster.run(example_once)
+    cluster.idle.add(first)
+    cluster.run(example_once, first)
+    assert not cluster.pings
+    cluster.run(example_once)
+    assert (cluster.pings, cluster.runs) == ([first], [first] * 3)
+
+
+def test_a_release_that_declines_the_ping_remains_the_home(cluster, monkeypatch):
+    monkeypatch.delitem(homes.PROCEDURES, "ping")
+    cluster.idle.add(first := cluster.replicas[0])
+    cluster.run(example_once)
+    assert (cluster.pings, cluster.runs) == ([first], [first])
+
+
+def test_a_home_that_misses_the_ping_gets_the_call_only_if_no_other_takes_it(cluster):
+    first, second, third = cluster.replicas
+    cluster.idle.add(first)
+    cluster.fates[first] = "pauses"
+    cluster.run(example_once)
+    cluster.fates |= {second: "unsent", third: "unsent"}
+    cluster.run(example_once)
+    assert cluster.runs == [second, first]
+
+
+@pytest.mark.parametrize(("code", "is_repeated"), [("TRYAGAIN", True), ("UNCERTAIN", False)])
+def test_a_call_returns_to_a_home_that_missed_the_ping_only_if_it_had_no_effect(
+    cluster, code, is_repeated
+):
+    first, second, _ = cluster.replicas
+    cluster.idle.add(first)
+    cluster.fates[first], cluster.reply = "pauses", CommandError("failed", code)
+    assert cluster.error(example_once).code == code
+    assert cluster.runs == ([second, first] if is_repeated else [second])
 
 
 @pytest.mark.parametrize("ailment", ["slow", "scarce"])
