@@ -525,7 +525,7 @@ class Server:
             down = self._links.peers.keys() - self.node.coordinator.reachable
             needed = down.difference(self.node.topology.expelled)
             doing = "the node is refilling its memory, which needs the other replicas"
-            advice = "; start the missing nodes, or remove them with --lost" if needed else ""
+            advice = "; start each node that is down" if needed else ""
             self.readiness.begin(self.node.coordinator.naming_down(doing, needed) + advice)
             await asyncio.sleep(_DRAIN_POLL_S)
 
