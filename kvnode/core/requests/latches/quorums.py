@@ -29,7 +29,7 @@ def choose_quorum(
     keyspace: Keyspace,
     partition: int,
     own: int,
-    is_suspect: Mapping[int, bool],
+    doubts: Mapping[int, int],
     in_use: Container[int],
 ) -> LatchQuorum:
     """Return a majority of a partition's replicas, or else all that are reachable.
@@ -39,7 +39,7 @@ def choose_quorum(
         keyspace: The keyspace of the keys.
         partition: The partition of the keys.
         own: This node. It is the only choice if no replica is reachable.
-        is_suspect: For each reachable node, whether it is suspected or slow.
+        doubts: For each reachable node, 0 if it is healthy, 1 if slow, and 2 if suspected.
         in_use: The nodes at which the command has a place in the queue, which it prefers to keep.
     """
     chosen: dict[int, None] = {}
@@ -47,9 +47,9 @@ def choose_quorum(
     for owners, needed in _majorities(topology, keyspace, partition, own):
         # Preferring low numbers lets the keys of one command, and competing nodes, meet early.
         reachable = sorted(
-            (node for node in owners if node in is_suspect),
+            (node for node in owners if node in doubts),
             key=lambda node: (
-                is_suspect[node],
+                doubts[node],
                 node not in in_use,
                 node != own,
                 topology.is_remote(own, node),

@@ -256,8 +256,9 @@ class Latches:
         keyspace = topology.keyspace(name) or topology.keyspace(DEFAULT_KEYSPACE)
         if keyspace is None or not (keyspace.isolate_commands and self._is_supported):
             return LatchQuorum((self._number,))
-        is_avoided = {node: x or node in self._slow_peers for node, x in self._is_suspect.items()}
-        return choose_quorum(topology, keyspace, partition, self._number, is_avoided, in_use)
+        slow = self._slow_peers
+        doubts = {node: 2 if x else int(node in slow) for node, x in self._is_suspect.items()}
+        return choose_quorum(topology, keyspace, partition, self._number, doubts, in_use)
 
     def _everywhere(self, name: str, partition: int) -> LatchQuorum:
         """Return the healthy replicas of all regions, or without isolation all healthy nodes."""

@@ -25,5 +25,7 @@ def test_slow_peer_gets_no_latch_unless_a_majority_needs_it():
     assert chosen() == [1, 2]
     latches.on_slow_peers(frozenset({2}))
     assert chosen() == [1, 3]
+    latches.on_peer_reachable(3, LatchTable(), is_suspect=True)
+    assert chosen() == [1, 2]
     latches.on_peer_down(3)
     assert chosen() == [1, 2]
