@@ -98,6 +98,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         else:
             self._handshake(data)
 
+    def eof_received(self) -> bool:
+        """Report the end of the input, and return whether the protocol above still has output."""
+        return not self._is_over and bool(self._above.eof_received())
+
     def pause_writing(self) -> None:
         """Tell the protocol above that the send buffer is full."""
         self._above.pause_writing()
@@ -239,7 +243,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         is_over = bool(chunks) and not chunks[-1]
         if data := chunks[0] if len(chunks) == 1 else b"".join(chunks):
             self._above.data_received(data)
-        if is_over and not self._below.is_closing():
+        if is_over and not self._below.is_closing() and not self.eof_received():
             self.close()
 
     def _fail(self, error: ssl.SSLError) -> None:

@@ -140,6 +140,18 @@ def test_close_is_seen_by_the_peer(authority):
     assert far.wire.is_over
 
 
+def test_an_end_that_stays_open_can_reply_after_the_peer_has_ended_its_output(authority):
+    near, far = pair(served(authority), TLS(authority.ca))
+    far.talker.eof_received = lambda: True
+    near.tls.close()
+    carry(near, far)
+    assert far.tls.eof_received()
+    assert not far.wire.is_over
+    far.tls.write(b"reply")
+    near.tls.data_received(far.wire.sent)
+    assert near.talker.heard == b"reply"
+
+
 def told(end: End) -> tuple[Code, str]:
     """Return the status that an end reports after its connection has closed."""
     end.tls.connection_lost(None)
