@@ -36,6 +36,7 @@ from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
+from kvnode.runtime.peers.calls import Respond
 from kvnode.runtime.rejections import TOO_MANY_CLIENTS
 from kvnode.runtime.sockets import host_of, keep_alive
 
@@ -173,7 +174,7 @@ class RedisService:
         while self._driver.running and monotonic() < ends_at:  # noqa: ASYNC110
             await asyncio.sleep(_DRAIN_POLL_S)
 
-    def on_call(self, request: bytes, respond: Callable[[bytes], None]) -> None:
+    def on_call(self, request: bytes, respond: Respond) -> None:
         """Run a procedure for another node."""
         serve(self.host, request, respond)
 

@@ -201,7 +201,7 @@ class NoConnection:
 class FollowUp(NamedTuple):
     """The arguments of `Session.after_reply`."""
 
-    steps: Steps[None]
+    steps: Steps[None] | None
     if_lost: Steps[None] | None
     awaits_receipt: bool
     """Whether the command is a blocking one, whose client should first show that it has the reply.
@@ -306,7 +306,7 @@ class Session:
     follow_ups: list[FollowUp] = field(default_factory=list)
     """The work that begins once the running commands have been answered."""
 
-    def after_reply(self, steps: Steps[None], if_lost: Steps[None] | None = None) -> None:
+    def after_reply(self, steps: Steps[None] | None, if_lost: Steps[None] | None = None) -> None:
         """Run steps in the background, with all rights, once the command's reply has been written.
 
         Inside a transaction or a script, that is the reply of the whole. Without a connection, the
@@ -316,7 +316,7 @@ class Session:
         command (kvnode.redis.server.receipts).
 
         Args:
-            steps: A generator that has not been started.
+            steps: A generator that has not been started, or None if only a loss needs work.
             if_lost: Runs instead if the reply cannot reach the client.
         """
         self.follow_ups.append(FollowUp(steps, if_lost, self.waiter is not None))
@@ -328,7 +328,8 @@ class Session:
         follow_ups = self.follow_ups[:]
         self.follow_ups.clear()
         for steps, if_lost, _ in follow_ups:
-            self.host.spawn(if_lost if is_lost and if_lost is not None else steps)
+            if (work := if_lost if is_lost and if_lost is not None else steps) is not None:
+                self.host.spawn(work)
 
     def interrupt(self) -> None:
         """Make a blocked command notice that its client has left, or has been unblocked."""

@@ -31,7 +31,7 @@ from kvnode.redis.procedures.steps import Steps, as_node
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.values.wholes import as_whole
-from kvnode.runtime.peers.calls import CALL_BYTES_MAX
+from kvnode.runtime.peers.calls import CALL_BYTES_MAX, Respond
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
 
 CALL_TIMEOUT_S = 30.0
@@ -161,18 +161,8 @@ def _call(
                 if host.why_unable():
                     continue
                 _require_generation(host, session.keyspace, generation)
-                return (
-                    yield from _run(
-                        host,
-                        registered,
-                        session.keyspace,
-                        key,
-                        arguments,
-                        region,
-                        session.moment,
-                        must_finish,
-                    )
-                )
+                home, moment = _home_session(host, session.keyspace, region), session.moment
+                return (yield from _run(home, registered, key, arguments, moment, must_finish))
             request = request or _request(
                 session.keyspace,
                 generation,
@@ -216,7 +206,8 @@ def call_replica(
     """Run a procedure that only reads at one replica. Return None if a peer gives no result."""
     host, keyspace = session.host, session.keyspace
     if node == host.node.number:
-        return (yield from _run(host, PROCEDURES[procedure.__name__], keyspace, key, arguments))
+        registered = PROCEDURES[procedure.__name__]
+        return (yield from _run(node_session(host, keyspace), registered, key, arguments))
     request = _request(keyspace, _generation(host, keyspace), key, procedure, arguments)
     return _value_in((yield from host.neighbours.call(node, request, timeout_s)))
 
@@ -305,7 +296,7 @@ def ping(session: Session, _: bytes, arguments: list[bytes]) -> Steps[Reply]:
     return None
 
 
-def serve(host: Host, data: bytes, respond: Callable[[bytes], None]) -> None:
+def serve(host: Host, data: bytes, respond: Respond) -> None:
     """Run another node's call in the background, and pass the encoded response to `respond`."""
     try:
         request = HomeRequest.FromString(data)
@@ -334,25 +325,16 @@ def _require_willing(host: Host, request: HomeRequest, size: int) -> None:
         raise CommandError(f"{name} is overloaded with commands of other nodes", "TRYAGAIN")
 
 
-def _serve(
-    host: Host, request: HomeRequest, size: int, respond: Callable[[bytes], None]
-) -> Steps[None]:
+def _serve(host: Host, request: HomeRequest, size: int, respond: Respond) -> Steps[None]:
     registered, load = PROCEDURES[request.procedure], host.served_calls
+    session = _home_session(host, request.keyspace, request.region)
+    session.client.reports_replies = True
     load.count += 1
     load.size += size
     try:
         arguments, response = list(request.arguments), HomeResponse()
-        moment = Moment(request.at_ms, request.admitted)
-        reply = yield from _run(
-            host,
-            registered,
-            request.keyspace,
-            request.key,
-            arguments,
-            request.region,
-            moment,
-            request.must_finish,
-        )
+        key, moment = request.key, Moment(request.at_ms, request.admitted)
+        reply = yield from _run(session, registered, key, arguments, moment, request.must_finish)
         _encode(reply, response.value)
         data = response.SerializeToString()
     except CommandError as error:
@@ -368,16 +350,21 @@ def _serve(
     finally:
         load.count -= 1
         load.size -= size
-    respond(data)
+    session.on_replied(is_lost=not respond(data))
 
 
-def _run(
-    host: Host, procedure: Registered, keyspace: str, key: bytes, arguments: list[bytes],
-    region: str = "", moment: Moment = PRESENT, must_finish: bool = False,
-) -> Steps[Reply]:  # fmt: skip
+def _home_session(host: Host, keyspace: str, region: str) -> Session:
+    """Return the session for a procedure whose caller is in a region."""
     session = node_session(host, keyspace)
     if region and region != (own := node_scope(host.node.topology, host.node.number).region):
         session.become(session.caller._replace(region=on_behalf_of(region, own)))
+    return session
+
+
+def _run(
+    session: Session, procedure: Registered, key: bytes, arguments: list[bytes],
+    moment: Moment = PRESENT, must_finish: bool = False,
+) -> Steps[Reply]:  # fmt: skip
     steps = procedure.run(session, key, arguments)
     if moment != PRESENT:
         steps = as_whole(session, moment, steps, must_finish=must_finish)

@@ -38,6 +38,8 @@ NO_RESPONSE: Final = b""
 
 OnResponse = Callable[[bytes | None], None]
 """Gets the response, `NO_RESPONSE`, or None if nothing of the request has left this node."""
+Respond = Callable[[bytes], bool]
+"""Takes the response to a call. It returns False if the response can no longer be sent."""
 
 
 class Pieces:

@@ -44,7 +44,7 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.outbox import InFlight, Reader, ReplyQueue
 from kvnode.runtime.peers import incarnations
-from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, Pieces
+from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, Pieces, Respond
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity, new_hello
 from kvnode.runtime.peers.latches import IncomingLatches
@@ -58,7 +58,7 @@ log = logging.getLogger(__name__)
 
 OnPublications = Callable[[Sequence[Publication], Callable[[], None]], None]
 """Delivers a batch of published messages, and then calls its second argument."""
-OnCall = Callable[[bytes, Callable[[bytes], None]], None]
+OnCall = Callable[[bytes, Respond], object]
 """Runs a request, and passes the response to its second argument."""
 
 
@@ -128,6 +128,11 @@ class InboundLink:
         self.latches.close()
         if self.reader is not None:
             self.reader.cancel()
+
+    def respond(self, call_id: int, response: bytes) -> bool:
+        """Queue the response to a call. Return False if the stream has ended."""
+        self.calls.respond(call_id, response)
+        return not self.outgoing.is_closed
 
     def answer_heartbeat(self) -> None:
         """Send a heartbeat reply immediately."""
@@ -490,7 +495,7 @@ class InboundLinks:
         for notice in frame.notices:
             self._on_notice(accepted.number, notice)
         for call_id, request in accepted.calls.take(frame):
-            self._on_call(request, partial(accepted.calls.respond, call_id))
+            self._on_call(request, partial(accepted.respond, call_id))
 
     def _take_publications(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         if accepted.has_undelivered_batch:

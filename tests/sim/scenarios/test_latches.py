@@ -4,6 +4,7 @@ import pytest
 
 from kvnode.core.requests.latches import requester
 from kvnode.redis.typed.homes import replicas_of
+from kvnode.runtime.clients.requests import ConditionalCall
 from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging
 from tests.sim.workloads.latch_workload import SECOND_US, LatchWorkload
 
@@ -44,13 +45,33 @@ def test_latches_of_a_failed_node_are_soon_free(stage, holder, fault, seconds):
     assert waiting.reply == 1
 
 
+def key_with_home(stage, node):
+    topology = stage.world.hosts[node].redis.service.host.node.topology
+    keys = (f"{KEY}{number}" for number in range(100))
+    return next(key for key in keys if replicas_of(topology, "default", key.encode())[0] == node)
+
+
+def test_home_that_resumes_gives_back_the_item_that_it_pops_for_a_departed_caller(stage):
+    key = key_with_home(stage, 3)
+    stage.call(1, f"RPUSH {key} a b")
+    held = stage.delay(3, lambda request: type(request) is ConditionalCall)
+    pop = stage.begin(1, f"LPOP {key}")
+    stage.until(lambda: held)
+    stage.world.hosts[3].pause()
+    stage.until(lambda: pop.outcome is not None)
+    assert pop.reply == "a"
+    stage.world.hosts[3].resume()
+    stage.run(0.5)
+    held[0]()
+    stage.run(1.5)
+    assert stage.call(3, f"LRANGE {key} 0 -1") == ["b"]
+
+
 @pytest.mark.parametrize("caller", [1, 2])
 @pytest.mark.parametrize("delay_s", [0.02, 0.5])
 def test_push_that_begins_after_its_home_has_frozen_goes_to_the_next_home(stage, caller, delay_s):
     # Nodes 1 and 2 take their latches at each other, so no latch request reveals that 3 is frozen.
-    topology = stage.world.hosts[caller].redis.service.host.node.topology
-    keys = (f"{KEY}{number}" for number in range(100))
-    key = next(key for key in keys if replicas_of(topology, "default", key.encode())[0] == 3)
+    key = key_with_home(stage, 3)
     stage.call(caller, f"RPUSH {key} a")
     stage.run(1)
     stage.world.hosts[3].pause()

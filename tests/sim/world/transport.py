@@ -184,7 +184,7 @@ class CheckedInbound(InboundLinks):
         self._world = world
         self._frame_epoch = 0
 
-    def _pass_call(self, request: bytes, respond: Callable[[bytes], None]) -> None:
+    def _pass_call(self, request: bytes, respond: Callable[[bytes], bool]) -> None:
         if self._host.redis is None:  # It runs from a copy of a member's data directory.
             respond(NO_RESPONSE)
         else:

@@ -19,14 +19,21 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from kvnode.core.messages.events import Failure, Outcome
-from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute, together
+from kvnode.redis.procedures.steps import (
+    REQUESTS_PER_STEP,
+    Steps,
+    error_of,
+    execute,
+    sleep,
+    together,
+)
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
 from kvnode.redis.state.list_entries import Claim, Destination, claim_in, item_in
 from kvnode.redis.state.list_memory import Taker
 from kvnode.redis.state.session import Session
-from kvnode.redis.typed.homes import call_home, home_procedure
+from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
 from kvnode.redis.typed.keys import Member, member_key
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.runtime.clients.requests import ConditionalCall, Decision
@@ -38,6 +45,7 @@ POP_BYTES_MAX = 8 << 20
 """A pop with a count takes no further items once it has this many bytes."""
 _RESOLVED_AT_ONCE = 32
 _RESOLVE_AGAIN_MS = 1_000
+_RETRY_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
 _READ = ConditionalRequest(Action.READ, is_raw=True)
 
 
@@ -230,6 +238,20 @@ def list_release(session: Session, key: bytes, arguments: list[bytes]) -> Steps[
                 if result.verdict is Verdict.WON or result.value is None:
                     memory.claims.pop(name, None)
     return None
+
+
+def persist(session: Session, key: bytes, procedure: Procedure, held: list[bytes]) -> Steps[None]:
+    """End claims, with a few retries. A claim that stays will be in doubt."""
+    for pause_s in _RETRY_PAUSES_S:
+        try:
+            yield from call_home(session, key, procedure, held)
+        except CommandError:
+            if session.host.why_closed():
+                raise
+            yield from sleep(pause_s)
+        else:
+            return
+    yield from call_home(session, key, procedure, held)
 
 
 def deliver(home: HomeList, taken: Taken) -> Steps[None]:

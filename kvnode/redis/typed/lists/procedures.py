@@ -278,7 +278,7 @@ def list_pop(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     """Claim items at one end. Return them, and the arguments that release their claims."""
     command, is_right, count = arguments[0], bool(arguments[1]), int(arguments[2])
     taken = yield from claims.earlier_claims(home, command, is_right)
-    taken = taken or (yield from claims.pop(home, [command] * count, is_right)).taken
+    taken = taken or (yield from _claim_items(home, [command] * count, is_right)).taken
     if taken:
         yield from home.after_removal()
     return [[each.claim.item for each in taken], claims.release_arguments(taken)]
@@ -290,11 +290,24 @@ def list_pop_each(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
 
     The reply has the ids that were served, the two lists of `list_pop`, and the flags of `Popped`.
     """
-    taken, is_empty, is_uncertain = yield from claims.pop(home, arguments[1:], bool(arguments[0]))
+    taken, is_empty, is_uncertain = yield from _claim_items(home, arguments[1:], bool(arguments[0]))
     if taken:
         yield from home.after_removal()
     commands, items = [each.claim.command for each in taken], [each.claim.item for each in taken]
     return [commands, items, claims.release_arguments(taken), int(is_empty), int(is_uncertain)]
+
+
+def _claim_items(home: HomeList, commands: list[bytes], is_right: bool) -> Steps[claims.Popped]:
+    """Claim items, and give them back if the response cannot be sent to the calling node.
+
+    That node may have repeated the call elsewhere long ago, as after a pause of this one. An
+    attempt that finds one of these claims renews it, and a renewed claim is not given back.
+    """
+    popped = yield from claims.pop(home, commands, is_right)
+    if held := claims.release_arguments(popped.taken):
+        give_back = claims.persist(home.session, home.key.key, list_give_back, held)
+        home.session.after_reply(None, if_lost=give_back)
+    return popped
 
 
 @_on_list(writes=True, repeatable=True, needs_count=False)

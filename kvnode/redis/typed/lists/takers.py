@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.ring.features import FeatureLevel
-from kvnode.redis.procedures.steps import Steps, sleep
+from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import COMMAND_ID_BYTES
 from kvnode.redis.state.session import Host, Session, node_session
@@ -27,7 +27,6 @@ from kvnode.redis.values.wholes import as_whole, new_moment
 Items = tuple[list[bytes], list[bytes]]
 """The items that a command has taken, and the arguments that end their claims."""
 
-_RELEASE_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
 _HOLD_S = 0.1
 """The longest time for which pops wait for the shared call before theirs."""
 
@@ -79,7 +78,7 @@ def release(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[N
 
 def give_back(host: Host, keyspace: str, key: bytes, held: list[bytes]) -> Steps[None]:
     """Turn claims into items again."""
-    yield from _persist(node_session(host, keyspace), key, procedures.list_give_back, held)
+    yield from claims.persist(node_session(host, keyspace), key, procedures.list_give_back, held)
 
 
 def _take(
@@ -103,20 +102,6 @@ def _take(
         raise first from None
 
 
-def _persist(session: Session, key: bytes, procedure: Procedure, held: list[bytes]) -> Steps[None]:
-    """End claims, with a few retries. A claim that stays will be in doubt."""
-    for pause_s in _RELEASE_PAUSES_S:
-        try:
-            yield from call_home(session, key, procedure, held)
-        except CommandError:
-            if session.host.why_closed():
-                raise
-            yield from sleep(pause_s)
-        else:
-            return
-    yield from call_home(session, key, procedure, held)
-
-
 # ---- shared calls ----------------------------------------------------------------------------
 
 
@@ -124,7 +109,7 @@ def _release_together(
     host: Host, keyspace: str, key: bytes, parts: list[list[bytes]]
 ) -> Steps[list[None]]:
     held = [argument for part in parts for argument in part]
-    yield from _persist(node_session(host, keyspace), key, claims.list_release, held)
+    yield from claims.persist(node_session(host, keyspace), key, claims.list_release, held)
     return [None] * len(parts)
 
 
