@@ -121,6 +121,7 @@ def home_calls(monkeypatch):
         return call_home(session, key, procedure, arguments)
 
     monkeypatch.setattr(takers, "call_home", record)
+    monkeypatch.setattr(claims, "call_home", record)
     return names
 
 
