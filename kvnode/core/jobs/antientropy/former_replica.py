@@ -100,9 +100,9 @@ class FormerReplica:
 
     def search_if_due(self, now: Instant) -> None:
         """Search again for stored partitions that this node does not own, if the interval has
-        passed.
+        passed, or if another job has emptied one of them. No handover ends an empty partition.
         """
-        if now >= self._searches_at:
+        if now >= self._searches_at or any(map(self._is_empty, self._copies)):
             self.search(now)
 
     def search(self, now: Instant) -> None:

@@ -62,6 +62,19 @@ def test_node_reports_data_that_reads_may_miss_during_rebalancing() -> None:
     assert reported == [False, True, True, True]
 
 
+def test_former_partition_that_has_become_empty_is_given_up_before_the_next_search() -> None:
+    cluster, given_up = before_transfer(A), []
+    former = FormerReplica(cluster[A].background.holdings, given_up.append)
+    cluster[A].replica.follow(AFTER)
+    former.search(cluster.now)
+    former.search_if_due(cluster.now)
+    assert (given_up, former.keeps_any) == ([], True)
+    cluster[A].replica.trees.clear(P)
+    cluster[A].replica.trees.know(P, {}, cluster[A].replica.batch)
+    former.search_if_due(cluster.now)
+    assert (given_up, former.keeps_any) == ([P], False)
+
+
 def test_data_is_never_sent_to_a_non_replica() -> None:
     cluster = before_transfer(A, B, C, D)
     run(cluster, 30)
