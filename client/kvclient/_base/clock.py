@@ -134,8 +134,12 @@ class HybridClock:
         self._before.pop(node, None)
         if offsets := {**self._before, **self._offsets}:
             self._ahead_ms = middle_of(offsets.values())
-            if self._last >> LOGICAL_BITS > self.wall_ms(now) + self._max_skew_ms:
+            if self.is_too_far(self._last, now):
                 self._last = 0
+
+    def is_too_far(self, stamp: int, now: float) -> bool:
+        """Return whether a timestamp is further ahead of the nodes' time than they accept."""
+        return stamp >> LOGICAL_BITS > self.wall_ms(now) + self._max_skew_ms
 
     def wall_ms(self, now: float) -> int:
         """Return the nodes' estimated wall-clock time in Unix ms, by which they expire values."""
@@ -154,7 +158,7 @@ class HybridClock:
         if stamp <= self._last:
             stamp = self._last + 1
         if stamp <= above:
-            if above >> LOGICAL_BITS > self.wall_ms(now) + self._max_skew_ms:
+            if self.is_too_far(above, now):
                 return above + 1
             stamp = above + 1
         self._last = stamp + count - 1

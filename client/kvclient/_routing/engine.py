@@ -36,7 +36,14 @@ from kvclient._routing.kinds import INCREMENT
 from kvclient._routing.lost_writes import LostWrites
 from kvclient._routing.operation import PUT_EXPLICIT, ConnectionState, NodeConnection, Operation
 from kvclient._routing.prepare import OperationPreparer
-from kvclient._routing.retry import WAS_CLOSED, Code, Refusal, error_at_deadline, error_unsent
+from kvclient._routing.retry import (
+    WAS_CLOSED,
+    Code,
+    Refusal,
+    error_at_deadline,
+    error_unsent,
+    is_in_doubt,
+)
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS, Bounds
@@ -311,7 +318,18 @@ class Engine:
         elif not operation.is_put and (operation.context or operation.watermark):
             owners = [owner.node for owner in self.router.owners(operation)]
             self._losses.on_refusal(operation, refusal, owners)
+        elif self._has_wrong_time(operation, now):
+            operation.write_id = b""
+            self._preparer.stamp(operation, now)
         self._increments.send_waiting(now)
+
+    def _has_wrong_time(self, operation: Operation, now: float) -> bool:
+        """Return whether a write got its timestamp from a clock that has since proved to be ahead,
+        and may get a new one because no node has applied it. Otherwise all nodes would refuse it.
+        """
+        has_own_stamp = operation.kind.may_restamp or operation.kind.is_conditional
+        is_waiting = operation.connection is None and not is_in_doubt(operation)
+        return has_own_stamp and is_waiting and self.clock.is_too_far(operation.timestamp, now)
 
     def on_hints(self, now: float, *, has_hints: bool) -> None:
         """Handle the result of asking all nodes whether they hold hints (`poll_hints`). A node

@@ -61,16 +61,20 @@ class OperationPreparer:
             )
         # a restored write keeps its original timestamp
         if operation.is_put and not operation.timestamp:
-            operation.timestamp = stamp = self._clock.tick(now)
-            operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)
-            if operation.kind.is_mergeable:
-                operation.write_id = mergeable_id(operation.write_id)
-            if operation.ttl_ms or operation.keyspace in self._router.default_ttl_ms:
-                self.set_expiry(operation, now)
+            self.stamp(operation, now)
         elif operation.kind is FILL:
             self.set_expiry(operation, now)
         if type(operation) is ConditionalOperation:
             operation.set_ttl(self._clock.wall_ms(now))
+
+    def stamp(self, operation: Operation, now: float) -> None:
+        """Give a write its timestamp and expiry time, and a write id unless it has one."""
+        operation.timestamp = stamp = self._clock.tick(now)
+        operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)
+        if operation.kind.is_mergeable:
+            operation.write_id = mergeable_id(operation.write_id)
+        if operation.ttl_ms or operation.keyspace in self._router.default_ttl_ms:
+            self.set_expiry(operation, now)
 
     def prepare_all(
         self, operations: Sequence[Operation], session: Session | None, now: float

@@ -332,6 +332,22 @@ def test_put_replaced_by_a_later_put_of_its_client_is_not_redone() -> None:
     assert early.is_done
 
 
+@pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.UNCERTAIN])
+def test_put_with_a_wrong_time_gets_a_new_one_unless_it_may_have_applied(code: Code) -> None:
+    bench, wall_ms = Bench(), (EPOCH_HLC >> 16) - 300_000
+    operation = bench.put(ttl_ms=1_500)
+    first, connection = (operation.write_id, operation.timestamp), bench.connections[0]
+    connection.take(0.0)
+    bench.engine.clock.observe(wall_ms << 16, wall_ms, bench.now)
+    del connection.unanswered[operation.id]
+    bench.engine.on_refusal(connection, operation, Refusal(code, "refused"), bench.now)
+    if code is Code.UNCERTAIN:
+        assert (operation.write_id, operation.timestamp) == first
+    else:
+        assert operation.write_id != first[0]
+        assert (operation.timestamp >> 16, operation.expires_ms) == (wall_ms, wall_ms + 1_500)
+
+
 def test_client_id_changes_when_the_clock_is_set_back() -> None:
     """Under the old client id, nodes would discard its writes as late duplicates."""
     bench = Bench()
