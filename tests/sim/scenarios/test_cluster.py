@@ -23,7 +23,8 @@ from kvnode.core.messages.events import (
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import Encoded, decode, encode, make_version
-from tests.sim.checks.checker import FAILED, NOT_APPLIED, OK, cores
+from kvproto.timestamps import ms_of_hlc
+from tests.sim.checks.checker import FAILED, OK, cores
 from tests.sim.checks.healing import end_well
 from tests.sim.scenarios.clusters import (
     KEY,
@@ -360,12 +361,17 @@ def test_nodes_with_small_skew_reject_no_write_while_another_clock_is_far_ahead(
         assert (write.outcome, write.attempts) == (OK, 1)
 
 
-def test_write_with_a_timestamp_beyond_max_skew_is_rejected_and_never_stored(seed: int) -> None:
+def test_timestamp_beyond_max_skew_is_rejected_and_never_stored(seed: int) -> None:
     cluster = cluster_of(seed)
     client = Client(cluster, 0, lag_ms=-cluster.limits.max_skew_ms - 5_000)
-    assert client.put(KEY, b"from the future").outcome == NOT_APPLIED
-    assert Client(cluster, 1).get(KEY, r=3).value is None
-    assert set(cores(cluster, NAME).values()) == {b""}
+    write = client.put(KEY, b"from the future")
+    assert write.outcome == OK
+    assert write.attempts > 1, "the client learns the time from the refusal, and tries again"
+    assert Client(cluster, 1).get(KEY, r=3).value == b"from the future"
+    for node in cluster.owners(NAME):
+        (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [NAME])
+        (stored,) = decode(NAME, data).versions
+        assert ms_of_hlc(stored.timestamp) <= cluster.wall_ms
 
 
 # --- siblings -------------------------------------------------------------------------------------
