@@ -216,7 +216,8 @@ def a_node_whose_clock_is_off_tells_clients_no_time(seed: int) -> None:
     client = Client(cluster, 0)
     cluster.run(30 * S)  # the client's initial time sample has expired
     client.get(KEY, at=a)
-    assert client.put(KEY, b"v", at=b).outcome == OK
+    write = client.put(KEY, b"v", at=b)
+    assert (write.outcome, write.attempts) == (OK, 1)
 
 
 def a_client_that_one_node_dragged_ahead_is_set_right_by_two_others(seed: int) -> None:
@@ -229,7 +230,8 @@ def a_client_that_one_node_dragged_ahead_is_set_right_by_two_others(seed: int) -
     client = Client(cluster, 0)
     for node in (a, b, c):
         client.get(KEY, at=node)
-    assert client.put(KEY, b"v", at=b).outcome == OK
+    write = client.put(KEY, b"v", at=b)
+    assert (write.outcome, write.attempts) == (OK, 1)
 
 
 def while_nobody_is_there_operations_ask_no_more_often_than_is_set(seed: int) -> None:
