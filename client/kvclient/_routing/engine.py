@@ -319,17 +319,18 @@ class Engine:
             owners = [owner.node for owner in self.router.owners(operation)]
             self._losses.on_refusal(operation, refusal, owners)
         elif self._has_wrong_time(operation, now):
-            operation.write_id = b""
-            self._preparer.stamp(operation, now)
+            self._preparer.renew_times(operation, now)
         self._increments.send_waiting(now)
 
     def _has_wrong_time(self, operation: Operation, now: float) -> bool:
-        """Return whether a write got its timestamp from a clock that has since proved to be ahead,
-        and may get a new one because no node has applied it. Otherwise all nodes would refuse it.
+        """Return whether a refused write needs a new timestamp, and can safely get one.
+
+        All nodes refuse a timestamp that came from a fast clock. It can be replaced only if no node
+        may have applied the write.
         """
-        has_own_stamp = operation.kind.may_restamp or operation.kind.is_conditional
+        is_replaceable = operation.kind.may_restamp or operation.kind.is_conditional
         is_waiting = operation.connection is None and not is_in_doubt(operation)
-        return has_own_stamp and is_waiting and self.clock.is_too_far(operation.timestamp, now)
+        return is_replaceable and is_waiting and self.clock.is_too_far(operation.timestamp, now)
 
     def on_hints(self, now: float, *, has_hints: bool) -> None:
         """Handle the result of asking all nodes whether they hold hints (`poll_hints`). A node

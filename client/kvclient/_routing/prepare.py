@@ -61,13 +61,20 @@ class OperationPreparer:
             )
         # a restored write keeps its original timestamp
         if operation.is_put and not operation.timestamp:
-            self.stamp(operation, now)
+            self._assign_timestamp(operation, now)
         elif operation.kind is FILL:
             self.set_expiry(operation, now)
         if type(operation) is ConditionalOperation:
             operation.set_ttl(self._clock.wall_ms(now))
 
-    def stamp(self, operation: Operation, now: float) -> None:
+    def renew_times(self, operation: Operation, now: float) -> None:
+        """Replace everything that an unapplied write has taken from the clock."""
+        operation.write_id = b""
+        self._assign_timestamp(operation, now)
+        if type(operation) is ConditionalOperation:
+            operation.set_ttl(self._clock.wall_ms(now))
+
+    def _assign_timestamp(self, operation: Operation, now: float) -> None:
         """Give a write its timestamp and expiry time, and a write id unless it has one."""
         operation.timestamp = stamp = self._clock.tick(now)
         operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)

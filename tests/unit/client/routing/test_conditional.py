@@ -205,6 +205,15 @@ def test_session_keeps_a_plain_write_that_the_conditional_read_has_not_seen(benc
     assert get.watermark
 
 
+def test_absolute_expiry_is_converted_again_once_the_clock_is_corrected(bench):
+    right_ms = bench.engine.clock.wall_ms(bench.now) - 300_000
+    operation = start(bench, expires_at_ms=right_ms + 9_000)
+    send(operation)
+    bench.engine.clock.observe(right_ms << 16, right_ms, bench.now)
+    refuse(bench, operation, Code.UNAVAILABLE)
+    assert (operation.timestamp >> 16, decode_request(operation.value).ttl_ms) == (right_ms, 9_000)
+
+
 def test_absolute_expiry_is_sent_as_the_time_that_remains(bench):
     now_ms = bench.engine.clock.wall_ms(bench.now)
     for expires_ms, ttl_ms in ((now_ms + 900, 900), (now_ms - 900, 1)):
