@@ -99,8 +99,10 @@ class FormerReplica:
         )
 
     def search_if_due(self, now: Instant) -> None:
-        """Search again for stored partitions that this node does not own, if the interval has
-        passed, or if another job has emptied one of them. No handover ends an empty partition.
+        """Search again for stored partitions that this node does not own, if that is due.
+
+        It is due after an interval, and as soon as another job has emptied such a partition. An
+        empty partition has nothing to hand over, so only a search removes its node clock.
         """
         if now >= self._searches_at or any(map(self._is_empty, self._copies)):
             self.search(now)
