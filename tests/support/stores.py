@@ -128,7 +128,9 @@ def split_log(log: Path, kept: int, *, of: int) -> Path:
 def make_table(path: Path, count: int, *, prefix: bytes = b"") -> Path:
     """Make a store whose `count` records are in one table file; return the file."""
     with opened(path) as engine:
-        put(engine, *((prefix + key(number), os.urandom(200)) for number in range(count)))
+        # A random first byte could make a value look like a reference to chunks, which is cold.
+        values = (b"v" + os.urandom(199) for _ in range(count))
+        put(engine, *((prefix + key(number), value) for number, value in enumerate(values)))
         engine.flush()
     with opened(path):
         # Opening moved the log's content into a table.
