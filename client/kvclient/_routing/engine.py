@@ -32,7 +32,7 @@ from kvclient._routing.attempts import SHED_GAP_S, Attempts
 from kvclient._routing.conditional import FORGOTTEN, ConditionalOperation, NextStep
 from kvclient._routing.failure_detector import FailureDetector
 from kvclient._routing.increments import IncrementQueue
-from kvclient._routing.kinds import INCREMENT
+from kvclient._routing.kinds import FILL, INCREMENT
 from kvclient._routing.lost_writes import LostWrites
 from kvclient._routing.operation import PUT_EXPLICIT, ConnectionState, NodeConnection, Operation
 from kvclient._routing.prepare import OperationPreparer
@@ -326,9 +326,10 @@ class Engine:
         """Return whether a refused write needs a new timestamp, and can safely get one.
 
         All nodes refuse a timestamp that came from a fast clock. It can be replaced only if no node
-        may have applied the write.
+        may have applied the write. A fill keeps its timestamp, because it must lose to every write
+        since its miss.
         """
-        is_replaceable = operation.kind.may_restamp or operation.kind.is_conditional
+        is_replaceable = operation.is_put and operation.kind is not FILL
         is_waiting = operation.connection is None and not is_in_doubt(operation)
         return is_replaceable and is_waiting and self.clock.is_too_far(operation.timestamp, now)
 

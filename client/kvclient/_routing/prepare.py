@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient._routing.kinds import FILL
+from kvclient._routing.kinds import COUNTER_TOTAL, FILL
 from kvclient._routing.operation import PUT_EXPLICIT, Operation
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
@@ -59,7 +59,7 @@ class OperationPreparer:
             operation.context, operation.watermark = operation.session.recall(
                 operation.keyspace, operation.key, operation.partition
             )
-        # a restored write keeps its original timestamp
+        # A fill already has its timestamp.
         if operation.is_put and not operation.timestamp:
             self._assign_timestamp(operation, now)
         elif operation.kind is FILL:
@@ -68,8 +68,9 @@ class OperationPreparer:
             operation.set_ttl(self._clock.wall_ms(now))
 
     def renew_times(self, operation: Operation, now: float) -> None:
-        """Replace everything that an unapplied write has taken from the clock."""
-        operation.write_id = b""
+        """Give an unapplied write a new timestamp, and the expiry time and id that go with it."""
+        if operation.kind is not COUNTER_TOTAL:  # The id of a total names its writer.
+            operation.write_id = b""
         self._assign_timestamp(operation, now)
         if type(operation) is ConditionalOperation:
             operation.set_ttl(self._clock.wall_ms(now))

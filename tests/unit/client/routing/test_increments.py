@@ -54,6 +54,18 @@ def test_retried_increment_keeps_its_write_id(bench: Bench) -> None:
     assert carrier.write_id == name
 
 
+def test_increment_with_a_wrong_time_gets_a_new_one_and_keeps_its_writer(bench: Bench) -> None:
+    right_ms, connection = bench.engine.clock.wall_ms(bench.now) - 300_000, bench.connections[0]
+    bench.submit(Operation("default", b"k", kinds.INCREMENT, by=5, ttl_ms=1_500), 5.0)
+    carrier = leaving(bench)
+    total = carrier.write_id, carrier.value
+    bench.engine.clock.observe(right_ms << 16, right_ms, bench.now)
+    del connection.unanswered[carrier.id]
+    bench.engine.on_refusal(connection, carrier, Refusal(Code.UNAVAILABLE, "refused"), bench.now)
+    assert (carrier.timestamp >> 16, carrier.expires_ms) == (right_ms, right_ms + 1_500)
+    assert (carrier.write_id, carrier.value) == total
+
+
 def test_uncertain_increment_is_included_in_the_next_total(bench: Bench) -> None:
     lost = add(bench, 5, timeout_s=0.1)
     leaving(bench)
