@@ -521,7 +521,7 @@ class Running:
             self._sickness.end()
         self.faults.heal_core()
         let_end(self.world, self.workloads.are_over)
-        wait_until(self.world, self.faults.operator.describe_pending, "8-nothing-waits")
+        wait_until(self.world, self.faults.describe_pending, "8-nothing-waits")
         named = {
             (item.keyspace, key.encode())
             for item in self.plan.operations

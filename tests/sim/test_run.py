@@ -21,7 +21,7 @@ from tests.sim.checks.excuses import Excuse
 from tests.sim.checks.story import Broken
 from tests.sim.run import Running, run
 from tests.sim.workloads.generate import CONDITIONAL_SEEDS, generate
-from tests.sim.workloads.plan import ClientPlan, Operation, Plan
+from tests.sim.workloads.plan import ClientPlan, Fault, Operation, Plan
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.front import Front
 from tests.sim.world.host import Host
@@ -96,6 +96,17 @@ def test_without_faults_every_operation_succeeds() -> None:
 
     assert verdict.violation is None
     assert {name.split()[1] for name in verdict.operations} == {"ok"}
+
+
+@pytest.mark.slow
+def test_final_checks_wait_for_the_last_change_of_a_late_fault() -> None:
+    late = Fault(id="f0", at_us=1_900_000, kind="epoch", args={"node": 1}, for_us=50_000)
+    running = Running(quiet_plan(faults=(late,)))
+
+    running.go()
+
+    epochs = running.world.epochs.values()
+    assert b"f0 2" in {change.id for topology in epochs for change in topology.made}
 
 
 @pytest.mark.slow

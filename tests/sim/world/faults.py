@@ -82,6 +82,10 @@ class Faults:
         """
         self._usual: dict[Pair, tuple[tuple[int, int], float, float, float]] = {}
         """The settings of each link when no `shake` fault affects it."""
+        self._turns_left = 0
+        """The number of creates and drops that `epoch` faults have scheduled for later."""
+        self._is_proposing: list[Callable[[], bool]] = []
+        """For each create or drop that was proposed, whether its node is still working on it."""
         self.operator = Operator(world, self.atlas, self._start_dead)
         self._starts: Callable[[NodeNumber], bool] = lambda _: True
         world.later(_OPERATOR_US, self._look_after)
@@ -174,6 +178,15 @@ class Faults:
             each.pop("core", None)
         self.end_all()
         self.operator.resume()
+
+    def describe_pending(self) -> str:
+        """Describe a topology change that the plan has yet to complete, or return "".
+
+        The changes of an `epoch` fault continue for some seconds after the fault has ended.
+        """
+        if self._turns_left or any(is_proposing() for is_proposing in self._is_proposing):
+            return f"keyspace {EXTRA} has yet to be created or dropped"
+        return self.operator.describe_pending()
 
     # ---- applying the active faults ------------------------------------------------------------
 
@@ -518,6 +531,7 @@ class Faults:
         Half of the time its n is changed in between, which may still be in progress at the drop.
         """
         node = args["node"]
+        self._turns_left += _TURNS
         for at in range(_TURNS):
             change_id = b"%b %d" % (fault.id.encode(), at)
             self._world.after(at * _TURN_US, self._turn_over, node, change_id)
@@ -533,11 +547,15 @@ class Faults:
 
     def _turn_over(self, node: NodeNumber, change_id: bytes) -> None:
         """Create the temporary keyspace, or drop it if it exists, and schedule operations on it."""
-        identity = self._world.hosts[node].identity
+        self._turns_left -= 1
+        host = self._world.hosts[node]
+        identity, proposer = host.identity, host.incarnation
         is_there = identity is not None and identity.topology.keyspace(EXTRA) is not None
         settings = {"sloppy": self._world.chance("new keyspaces").random() < 0.5}
         change = DropKeyspace(EXTRA) if is_there else CreateKeyspace(EXTRA, settings)
-        self._world.change(node, change_id, change)
+        outcomes = self._world.change(node, change_id, change)
+        if proposer is not None:
+            self._is_proposing.append(lambda: host.incarnation is proposer and not outcomes)
         self._world.passing.use(_USES)
 
     def _move(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
