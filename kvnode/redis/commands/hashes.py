@@ -140,7 +140,9 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if (member := key.member_in(name, result)) is not None:
         increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
     yield from key.create()
-    if 0 < result.timestamp <= key.watermark:
+    # Until the hash is swept, a delayed command can still begin the field under the watermark.
+    may_be_old = result.timestamp > 0 or key.watermark > key.header.swept
+    if may_be_old and result.timestamp <= key.watermark:
         yield from restart_field(key, name)
     target = Target(key.key, member_key(name), stamp=key.stamp)
     return (yield from increments.add(session, target, amount))

@@ -54,3 +54,22 @@ def test_a_restart_resets_the_count(stage):
     restarting[0]()
     stage.until(lambda: first.outcome is not None)
     assert (late.reply, first.reply) == (41, 2)
+
+
+@pytest.mark.parametrize("removal", ["DEL {}", "PEXPIRE {} 0"])
+def test_a_delayed_increment_from_before_a_deletion_hides_no_later_one(stage, removal):
+    a, b, c = stage.nodes
+    stage.call(a, f"HSET {KEY} other 1")
+    early_write = stage.delay(b, is_member_write)
+    early = stage.begin(b, f"HINCRBY {KEY} f 40")
+    stage.until(lambda: early_write)
+    stage.call(a, removal.format(KEY))
+    later_write = stage.delay(c, is_member_write)  # After its read, which finds no field.
+    later = stage.begin(c, f"HINCRBY {KEY} f 2")
+    stage.until(lambda: later_write)
+    early_write[0]()
+    stage.until(lambda: early.outcome is not None)
+    later_write[0]()
+    stage.until(lambda: later.outcome is not None)
+    assert (early.reply, later.reply) == (40, 2)
+    assert stage.call(a, f"HGET {KEY} f") == "2"
