@@ -326,8 +326,8 @@ class Engine:
         """Return whether a refused write needs a new timestamp, and can safely get one.
 
         All nodes refuse a timestamp that came from a fast clock. It can be replaced only if no node
-        may have applied the write. A fill keeps its timestamp, because it must lose to every write
-        since its miss.
+        may have applied the write. The put of `get_or_set` keeps its timestamp, because it must
+        lose to every write that was made while its value was computed.
         """
         is_replaceable = operation.is_put and operation.kind is not FILL
         is_waiting = operation.connection is None and not is_in_doubt(operation)

@@ -69,7 +69,8 @@ class OperationPreparer:
 
     def renew_times(self, operation: Operation, now: float) -> None:
         """Give an unapplied write a new timestamp, and the expiry time and id that go with it."""
-        if operation.kind is not COUNTER_TOTAL:  # The id of a total names its writer.
+        # An increment keeps its write id, which identifies the running total that it updates.
+        if operation.kind is not COUNTER_TOTAL:
             operation.write_id = b""
         self._assign_timestamp(operation, now)
         if type(operation) is ConditionalOperation:

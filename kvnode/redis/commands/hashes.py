@@ -140,7 +140,8 @@ def hincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     if (member := key.member_in(name, result)) is not None:
         increments.require_room(integer(member.value, increments.FIELD_IS_NO_INTEGER), amount)
     yield from key.create()
-    # Until the hash is swept, a delayed command can still begin the field under the watermark.
+    # Until a deleted hash is swept, a delayed HINCRBY can still create the field with a timestamp
+    # from before the deletion. That would hide this increment, so an absent field is reset too.
     may_be_old = result.timestamp > 0 or key.watermark > key.header.swept
     if may_be_old and result.timestamp <= key.watermark:
         yield from restart_field(key, name)

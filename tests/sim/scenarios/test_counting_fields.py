@@ -56,7 +56,7 @@ def test_a_restart_resets_the_count(stage):
     assert (late.reply, first.reply) == (41, 2)
 
 
-@pytest.mark.parametrize("removal", ["DEL {}", "PEXPIRE {} 0"])
+@pytest.mark.parametrize("removal", ["DEL {}", "PEXPIRE {} 50"])
 def test_a_delayed_increment_from_before_a_deletion_hides_no_later_one(stage, removal):
     a, b, c = stage.nodes
     stage.call(a, f"HSET {KEY} other 1")
@@ -64,6 +64,8 @@ def test_a_delayed_increment_from_before_a_deletion_hides_no_later_one(stage, re
     early = stage.begin(b, f"HINCRBY {KEY} f 40")
     stage.until(lambda: early_write)
     stage.call(a, removal.format(KEY))
+    while stage.call(a, f"HGET {KEY} other") is not None:
+        pass  # Each call takes simulated time.
     later_write = stage.delay(c, is_member_write)  # After its read, which finds no field.
     later = stage.begin(c, f"HINCRBY {KEY} f 2")
     stage.until(lambda: later_write)

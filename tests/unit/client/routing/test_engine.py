@@ -348,6 +348,18 @@ def test_put_with_a_wrong_time_gets_a_new_one_unless_it_may_have_applied(code: C
         assert (operation.timestamp >> 16, operation.expires_ms) == (wall_ms, wall_ms + 1_500)
 
 
+def test_put_of_get_or_set_keeps_its_timestamp_and_id_when_the_clock_is_corrected() -> None:
+    bench, wall_ms = Bench(), (EPOCH_HLC >> 16) - 300_000
+    fill, connection = Operation("default", b"k", kinds.FILL, value=b"v"), bench.connections[0]
+    fill.write_id, fill.timestamp = first = bytes(range(16)), EPOCH_HLC
+    bench.submit(fill, 5.0)
+    connection.take(0.0)
+    bench.engine.clock.observe(wall_ms << 16, wall_ms, bench.now)
+    del connection.unanswered[fill.id]
+    bench.engine.on_refusal(connection, fill, Refusal(Code.UNAVAILABLE, "refused"), bench.now)
+    assert (fill.write_id, fill.timestamp) == first
+
+
 def test_client_id_changes_when_the_clock_is_set_back() -> None:
     """Under the old client id, nodes would discard its writes as late duplicates."""
     bench = Bench()
