@@ -50,8 +50,8 @@ second. A refused write then does not become uncertain because the machine is bu
 """
 KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 _PROGRESS = re.compile(
-    r"^(loaded|verified|saved|restored|imported|exported|counted) [\d,]+( of [\d,]+)? "
-    r"(files|rows|keys)(, [\d.,]+ \w+)?\n",
+    r"^((loaded|verified|saved|restored|imported|exported|counted) [\d,]+( of [\d,]+)? "
+    r"(files|rows|keys)(, [\d.,]+ \w+)?|kvnode: waiting for \S+: .*)\n",
     re.MULTILINE,
 )
 _KEPT: deque[Ports] = deque()
