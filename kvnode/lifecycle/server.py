@@ -375,7 +375,7 @@ class Server:
             watches = (self._poll(health), diagnosis.run(self._ticker), watch(self._gate))
             chores = [tasks.create_task(each) for each in (*work, *watches)]
             await self._become_ready(stop)
-            chores.append(tasks.create_task(self._warn_of_ignored_settings()))
+            chores.append(tasks.create_task(self._log_once_serving()))
             await stop.wait()
             deadline = time.monotonic() + self._limits.drain_ms / 1_000
             await self._drain(health, deadline)
@@ -502,16 +502,16 @@ class Server:
         self.readiness.open()
         if why := self.identity.why_isolated:
             log.warning("not_ready why=%s", why)
-        else:
-            log.info("ready peers_up=%d", up)
 
-    async def _warn_of_ignored_settings(self) -> None:
-        """Log the settings of cluster.toml that differ from the cluster's, once this is a member.
+    async def _log_once_serving(self) -> None:
+        """Wait until this node is a member, then log that it is ready, and which settings of
+        cluster.toml differ from the cluster's.
 
         The peers' handshakes have by now brought any change that the node missed while it was down.
         """
         while self.identity.why_isolated:  # noqa: ASYNC110
             await asyncio.sleep(_JOIN_POLL_S)
+        log.info("ready peers_up=%d", sum(peer.is_up for peer in self._links.peers.values()))
         for setting in ignored_settings(self._config, self.node.topology):
             log.warning("setting_ignored note=cluster.toml: %s", setting.warning())
 

@@ -174,6 +174,17 @@ def is_ready(log: Path) -> bool:
     return log.exists() and " ready " in log.read_text()
 
 
+def test_node_that_starts_long_before_its_peers_logs_ready_once_it_serves(cluster: Cluster) -> None:
+    nodes = cluster(2, start=False)
+    log = nodes.node("n1").log
+    nodes.local.start(["n1"])
+    until(lambda: " not_ready " in nodes.log("n1"), what="giving up on the peer")
+    assert not is_ready(log)
+    nodes.start("n2")
+    until(lambda: is_ready(log), what="being ready")
+    assert nodes.node("n1").why_not_ready() == ""
+
+
 def test_node_raises_its_open_file_limit_to_the_hard_limit(alone: Nodes) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, hard - 1), hard))
