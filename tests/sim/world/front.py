@@ -174,7 +174,7 @@ class Front:
 
     def _take(self, session: SessionId, data: bytes, arrived_us: int) -> None:
         if self.world.now_us - arrived_us > 1_000 * self.world.limits.silence_ms:
-            self.end_streams()  # the process was paused
+            self.service.end_streams()  # the process was paused
         if self.has(session):
             self.service.take_frame(self._streams[session], data)
 
@@ -229,7 +229,3 @@ class Front:
     def on_changes(self, session: SessionId, page: ChangesResult | Failure) -> None:
         """Pass a page of the change feed to the consumer that requested it."""
         self._consumers.pop(session)(page)
-
-    def end_streams(self) -> None:
-        """Close every stream, so that clients retry on other nodes."""
-        self.service.end_streams()

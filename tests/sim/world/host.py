@@ -482,10 +482,9 @@ class Host:
         self.transport.inbound.end_streams()
         front = self._world.front(self.number) if self.is_member else None
         if front is not None:
-            front.end_streams()
+            front.service.turn_away()
         if self.redis is not None:
             self.redis.service.end_connections()
-            front.service.turn_away()
 
     def _restart(self, incarnation: int) -> None:
         if self.incarnation is None and self._incarnations == incarnation:
