@@ -249,6 +249,11 @@ def is_metadata_only(data: bytes) -> bool:
     return len(data) > HEAD.size and len(data) == metadata_end(data)
 
 
+def is_context_only(data: bytes) -> bool:
+    """Return whether `data` holds a record that has a context but no version."""
+    return data[1:2] == b"\x00"
+
+
 def absent_from(data: bytes) -> int | None:
     """Return the time from which a verified record has only tombstones and expired values.
 

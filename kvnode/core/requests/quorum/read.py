@@ -50,7 +50,7 @@ from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.record import Encoded, encode
+from kvnode.core.versions.record import Encoded, encode, is_context_only
 from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import Decision, is_conflict, rule_for
 from kvproto.stragglers import CONCLUSIVE
@@ -242,7 +242,7 @@ class ReadOp:
 
         The replica returns a different record if its node clock (summary of seen writes) shows that
         one of the repaired versions has already been replaced. The winning version is then chosen
-        again.
+        again. A replica that has reaped all of them stores nothing, so it has not been repaired.
         """
         if self.phase is not Phase.REPAIRING or node not in self._repairing:
             return
@@ -250,7 +250,8 @@ class ReadOp:
         if reply.status is not Status.DONE:
             self.repair_failed = True
         else:
-            self.repaired.append(node)
+            if not is_context_only(reply.record):
+                self.repaired.append(node)
             if reply.record:
                 self._learn(reply.record)
         self._finish_if_repaired(fx)

@@ -365,6 +365,16 @@ def test_replica_without_the_record_is_repaired() -> None:
     assert read.fx.repaired == {1: OLD}
 
 
+def test_replica_that_has_reaped_the_record_is_not_reported_as_repaired() -> None:
+    read = Reading()
+    grave = record(tombstone("a1"))
+    read.receive(1, None)
+    read.receive(2, grave)
+    read.repair(1, brings=Record(grave.context, (), ()))
+    assert not read.fx.is_open
+    assert (read.op.repaired, read.op.repair_failed) == ([], False)
+
+
 def test_replicas_with_different_siblings_are_both_repaired_with_the_merge() -> None:
     read = Reading(keyspace=SIBLINGS)
     read.receive(1, OLD)
