@@ -1,15 +1,22 @@
 """Issues dots: the (actor, counter) ids of the writes that this node coordinates.
 
-Within one run of the process, the counters of a partition start at 1 and have no gaps, because a
-counter is consumed only once its write is stored. No dot ever identifies two writes.
+An actor's counters in a partition start at 1 and have no gaps, because a counter is consumed only
+once its write is stored. No dot ever identifies two writes.
+
+A write's context covers all earlier writes of its actor to the same key. So an actor may continue
+only while its node can still find those writes. A new process is a new actor, and a running one
+*retires* its actor in a partition if it loses track of them there.
 """
 
 from __future__ import annotations
+
+import mmh3
 
 from kvnode.core.keys import Partition
 from kvnode.core.versions.dvvset import Dot
 
 _CHANCE_BITS = 37
+_MINUTE_MS = 60_000
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
@@ -19,35 +26,54 @@ def new_actor(wall_ms: int, chance: int) -> int:
     The top bits are the current minute, so that a causal context that has reached its size limit
     can drop the oldest actors first. `chance` must contain at least 37 random bits.
     """
-    return (wall_ms // 60_000) << _CHANCE_BITS | chance % (1 << _CHANCE_BITS) | 1
+    return (wall_ms // _MINUTE_MS) << _CHANCE_BITS | chance % (1 << _CHANCE_BITS) | 1
+
+
+def successor(actor: int) -> int:
+    """Return the actor that replaces a retired one. It has the same age."""
+    chance = mmh3.mmh3_x64_128_uintdigest(actor.to_bytes(8))
+    return new_actor((actor >> _CHANCE_BITS) * _MINUTE_MS, chance)
 
 
 class DotIssuer:
     """Issues the ids (dots) of the versions that this process writes.
 
-    A dot is this process's actor id and a counter. Each partition has its own counter.
+    Each partition has its own counter, and begins with this process's actor.
     """
 
-    __slots__ = ("_counters", "actor")
+    __slots__ = ("_last", "_start", "actor")
 
     def __init__(self, actor: int) -> None:
         self.actor = actor
-        self._counters: dict[Partition, int] = {}
+        self._start = Dot(actor, 0)
+        self._last: dict[Partition, Dot] = {}
 
     def last(self, partition: Partition) -> Dot:
-        """Return the id (dot) of this actor's last stored write in a partition; its counter is 0 if
-        there is none.
+        """Return the id (dot) of the current actor's last stored write in a partition; its counter
+        is 0 if there is none.
         """
-        return Dot(self.actor, self._counters.get(partition, 0))
+        return self._last.get(partition, self._start)
 
     def next(self, partition: Partition) -> Dot:
         """Return the id (dot) that the partition's next write will get, without consuming it."""
-        return _new(Dot, (self.actor, self._counters.get(partition, 0) + 1))
+        actor, counter = self._last.get(partition, self._start)
+        return _new(Dot, (actor, counter + 1))
 
     def spend(self, partition: Partition, dot: Dot) -> None:
         """Mark a version id (dot) as consumed, because its write is stored.
 
         Dots of other actors are ignored.
         """
-        if dot.actor == self.actor and dot.counter > self._counters.get(partition, 0):
-            self._counters[partition] = dot.counter
+        actor, counter = self._last.get(partition, self._start)
+        if dot.actor == actor and dot.counter > counter:
+            self._last[partition] = dot
+
+    def written(self) -> list[Partition]:
+        """Return the partitions whose current actor has a write."""
+        return [partition for partition, dot in self._last.items() if dot.counter]
+
+    def retire(self, partition: Partition) -> None:
+        """Give a partition's further writes a new actor, unless the current one has no write."""
+        actor, counter = self.last(partition)
+        if counter:
+            self._last[partition] = Dot(successor(actor), 0)

@@ -37,7 +37,7 @@ from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.ring.counting import holders_before_drop
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import Record, Version, clashes
+from kvnode.core.versions.dvvset import Dot, Record, Version, clashes
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import accept, sync
 from kvnode.core.versions.record import DamagedRecord, Encoded, encode, metadata_of
@@ -57,8 +57,8 @@ class Fallback:
         self._replica = replica
         self._hints = hints
         self._unsynced = UnsyncedKeys()
-        self._last_own: dict[StorageKey, tuple[Timestamp, int]] = {}
-        """For each key: the newest timestamp and the last counter of the writes that this process
+        self._last_own: dict[StorageKey, tuple[Timestamp, Dot]] = {}
+        """For each key: the newest timestamp and the last dot of the writes that this process
         has coordinated as a fallback node. Delivered hints are deleted, so without this map a later
         write could accidentally supersede one of those earlier writes.
         """
@@ -231,16 +231,15 @@ class Fallback:
         last = self._last_own.get(request.key)
         if last is None:
             return not self._forgot_own
-        newest, counter = last
+        newest, (actor, counter) = last
         if not request.operation.is_explicit and newest < request.timestamp:
             return True
-        actor = self._replica.actor
         seen = max(each.vector.get(actor, 0) for each in (mine.context, request.seen))
         return seen >= counter
 
     def _note_own(self, key: StorageKey, version: Version) -> None:
-        newest, _ = self._last_own.pop(key, (version.timestamp, 0))
-        self._last_own[key] = max(version.timestamp, newest), version.dot.counter
+        newest, _ = self._last_own.pop(key, (version.timestamp, version.dot))
+        self._last_own[key] = max(version.timestamp, newest), version.dot
         if len(self._last_own) > OWN_WRITES_MAX:
             del self._last_own[next(iter(self._last_own))]
             self._forgot_own = True

@@ -150,6 +150,7 @@ class Replica(RecordStore):
         )
         conflicts = conflicts or ConflictLog(bytes_max=0)
         request_ids = RequestIdAllocator(actor)
+        self._issuer = DotIssuer(actor)
         super().__init__(
             topology, node_clock, trees, proofs, conflicts, request_ids, Journal(clock), marks
         )
@@ -163,7 +164,6 @@ class Replica(RecordStore):
         self.space = Space(number, lambda: self.topology, self.live_bytes, self.peer_levels)
         self.round_trips_us: dict[NodeNumber, int] = {}
         """The latest measured round trip to each peer in another region."""
-        self._issuer = DotIssuer(actor)
         self.refuses: Status | None = None
         """The status with which writes are refused because the disk is full, or None."""
         self.has_repair_space: Callable[[], bool] = lambda: False
@@ -177,7 +177,7 @@ class Replica(RecordStore):
 
     @property
     def actor(self) -> int:
-        """The id that identifies this process in version vectors. It is new after every restart."""
+        """The id of this process, and its first actor in every partition. A restart changes it."""
         return self._issuer.actor
 
     @property
@@ -186,7 +186,7 @@ class Replica(RecordStore):
         return self.proofs.is_whole
 
     def last_own(self, partition: Partition) -> Dot:
-        """Return the id (dot) of the last write that this process coordinated in a partition.
+        """Return the id (dot) of the last write of this process's current actor in a partition.
 
         The dot's counter is 0 if there was no such write.
         """
@@ -195,6 +195,7 @@ class Replica(RecordStore):
     def follow(self, topology: Topology) -> None:
         """Apply a new topology, and recompute which keyspaces have fewer replicas than others."""
         super().follow(topology)
+        self._retire_moved_actors(topology)
         self.topology = topology
         most = topology.replicas
         self.narrow = frozenset(each.stored for each in topology.keyspaces if each.copies < most)
@@ -202,6 +203,35 @@ class Replica(RecordStore):
         storage keys.
         """
         self._partition_shift = 64 - topology.partition_bits
+
+    def _retire_moved_actors(self, topology: Topology) -> None:
+        """Retire the actor of each partition in which a new topology makes this node a replica of a
+        keyspace, or ends that.
+
+        A replica finds its earlier writes in its records, and a fallback node in its hints. Neither
+        finds those that it coordinated in the other role, or in a partition that it has given up.
+        """
+        if not (written := self._issuer.written()):
+            return
+        before, own = self.topology, self.number
+        copies = {
+            (old.copies, new.copies)
+            for old in before.keyspaces
+            if (new := topology.stored(old.stored)) is not None
+        }
+        for partition in written:
+            if any(
+                (own in before.holders(partition, old)) != (own in topology.holders(partition, new))
+                for old, new in copies
+            ):
+                self._issuer.retire(partition)
+
+    def note_lost(self, key: StorageKey) -> None:
+        """Discard the node clock of a damaged record's partition, and retire its actor, because the
+        record may have held a write of this node that no other replica has yet.
+        """
+        super().note_lost(key)
+        self._issuer.retire(self._partition(key))
 
     def is_misrouted(self, key: StorageKey) -> bool:
         """Return whether this node replicates the key's partition only for other keyspaces, which

@@ -38,8 +38,8 @@ from kvnode.core.versions.hlc import Timestamp
 class Dot(NamedTuple):
     """The unique id of one version.
 
-    `actor` identifies one run of the node that coordinated the write, and `counter` numbers that
-    actor's writes to the partition from 1.
+    `actor` identifies the process that coordinated the write (kvnode.core.replica.dots), and
+    `counter` numbers that actor's writes to the partition from 1.
     """
 
     actor: int

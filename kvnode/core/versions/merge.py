@@ -73,7 +73,7 @@ def put(record: Record, version: Version, *, seen: Context, holds_all: bool = Tr
         record: The coordinator's current record.
         version: The written version, with a new id (dot) from the coordinator.
         seen: The causal context that the client sent, from its session or from an earlier read.
-        holds_all: Whether every earlier write of this key that this process coordinated is in
+        holds_all: Whether every earlier write of this key by the version's actor is in
             `record` or superseded. That is true on a replica, but a fallback node may have
             delivered and deleted some of those writes.
     """

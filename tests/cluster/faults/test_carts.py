@@ -106,6 +106,27 @@ def test_a_cart_accepts_more_changes_than_siblings_while_all_its_replicas_are_do
         assert items(db, "default") == {"milk", *added}
 
 
+def test_a_drained_node_that_accepts_changes_alone_keeps_those_that_it_accepted_as_a_replica():
+    carts = [f"cart {number}" for number in range(scaled(40, soak=400))]
+    settings = "[keyspace.default]\nw = 1\n"
+    with Cluster(4, settings=settings, links=False) as cluster, cluster.client(timeout=30) as db:
+
+        def add_to_all(item, **options):
+            def add(cart):
+                change(db, "default", add_members(item), cart, ttl=3_600, **options)
+
+            with ThreadPoolExecutor(8) as pool:
+                list(pool.map(add, carts))
+
+        add_to_all("milk")
+        cluster.change("set n1 --weight 0")
+        cluster.kill("n2", "n3", "n4")
+        add_to_all("eggs", r=0)
+        cluster.start("n2", "n3", "n4")
+        db.wait_converged()
+        assert [cart for cart in carts if items(db, "default", cart) != {"milk", "eggs"}] == []
+
+
 def test_more_concurrent_updates_than_a_key_has_room_for_siblings_all_succeed():
     added = {str(number) for number in range(SIBLINGS_MAX + 30)}
 

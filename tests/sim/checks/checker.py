@@ -68,6 +68,7 @@ from tests.sim.checks.steps import Steps, hint_of, loser_of
 from tests.sim.checks.stores import Held, Stores, WriteOutcomes
 from tests.sim.checks.story import Answer, Broken, Removed, Stored, TypedRecord, brief_key
 from tests.sim.world.keys import header_of, is_conditional, is_typed
+from tests.sim.world.losses import actors_of
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Cluster
@@ -209,9 +210,12 @@ class Watch:
 
     def on_write(self, node: NodeNumber, engine: Engine, batch: WriteBatch) -> None:
         """Check what a node is about to store."""
-        if (incarnation := self._cluster.hosts[node].incarnation) is not None:
-            self.steps.issuers[incarnation.replica.actor] = node
         last = {(family, name): data for family, name, data in batch.changes}
+        if (incarnation := self._cluster.hosts[node].incarnation) is not None:
+            keys = (StorageKey(name) for family, name in last if family is Family.RECORDS)
+            for partition in {*map(self._cluster.partition_of, keys)}:
+                actors = actors_of(incarnation.replica, partition)
+                self.steps.issuers.update(dict.fromkeys(actors, node))
         self.conditional.steps.on_write(node, engine, last)
         node_clock = {
             name: data for (family, name), data in last.items() if family is Family.FLOORS

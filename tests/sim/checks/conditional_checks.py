@@ -29,6 +29,7 @@ from tests.sim.checks.history import NOT_APPLIED, OK, UNCERTAIN, Read, Write
 from tests.sim.checks.linearizability import ConditionalCall, find_misfit
 from tests.sim.checks.story import brief_key, brief_record, brief_value
 from tests.sim.world.keys import is_mixed
+from tests.sim.world.losses import actors_of
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Cluster
@@ -219,7 +220,11 @@ class ConditionalChecks:
             return False
         # Once no other replica has seen a dot, only the process that issued it can vouch for it,
         # unless a fault has since made that process discard the partition's node clock.
-        issuers = {each.actor: cluster.hosts[each.number].losses for each in replicas}
+        issuers = {
+            actor: cluster.hosts[each.number].losses
+            for each in replicas
+            for actor in actors_of(each, partition)
+        }
         is_lost = any(
             actor not in issuers
             or issuers[actor].may_have_lost(

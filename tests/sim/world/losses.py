@@ -10,15 +10,26 @@ Other damage, such as a flipped bit in the log, loses nothing until the store is
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import Partition
+from kvnode.core.replica.dots import successor
+from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Dot
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Cluster
     from tests.sim.world.host import Host
+
+
+def actors_of(replica: Replica, partition: Partition) -> list[int]:
+    """Return the actors that a running process has had in a partition, the current one last."""
+    actors = [replica.actor]
+    while actors[-1] != replica.last_own(partition).actor:
+        actors.append(successor(actors[-1]))
+    return actors
 
 
 class Losses:
@@ -66,7 +77,9 @@ class Losses:
             has_copy = any(ghost.number == host.number for ghost in world.ghosts)
             self._is_recovering = has_copy or not (has_met_all and replica.is_proven)
         for partition in exposed | self._exposed:
-            self._dots[partition, replica.actor] = replica.last_own(partition).counter
+            *retired, current = actors_of(replica, partition)
+            self._dots.update({(partition, actor): sys.maxsize for actor in retired})
+            self._dots[partition, current] = replica.last_own(partition).counter
         self._exposed = exposed
 
     def has_lost_journal(self, journal_id: int) -> bool:

@@ -32,6 +32,25 @@ def test_older_dots_and_dots_of_other_actors_do_not_change_the_counter() -> None
     assert issuer.next(HERE) == Dot(7, 6)
 
 
+def test_retired_actor_is_replaced_in_its_own_partition_only() -> None:
+    first = new_actor(WALL_MS, 6)
+    issuer, issued = DotIssuer(first), []
+    for _ in range(100):
+        issued.append(issuer.next(HERE))
+        issuer.spend(HERE, issued[-1])
+        issuer.retire(HERE)
+    assert len({*issued}) == 100
+    assert {dot.counter for dot in issued} == {1}
+    assert max(issued).actor < new_actor(WALL_MS + 60_000, 0), "a later process is younger"
+    assert issuer.next(THERE) == Dot(first, 1)
+
+
+def test_actor_without_a_write_is_not_retired() -> None:
+    issuer = DotIssuer(7)
+    issuer.retire(HERE)
+    assert issuer.next(HERE) == Dot(7, 1)
+
+
 def test_actor_ids_are_distinct_and_increase_across_incarnations() -> None:
     first, second = new_actor(WALL_MS, (1 << 64) - 1), new_actor(WALL_MS + 60_000, 0)
     assert 0 < first < second < 1 << 63
