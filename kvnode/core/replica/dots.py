@@ -10,13 +10,14 @@ only while its node can still find those writes. A new process is a new actor, a
 
 from __future__ import annotations
 
-import mmh3
-
 from kvnode.core.keys import Partition
 from kvnode.core.versions.dvvset import Dot
 
 _CHANCE_BITS = 37
-_MINUTE_MS = 60_000
+_SUCCESSOR_STEP = 1_000_003
+"""The distance between an actor and its successor. Any small number would do, because the ids of
+processes are spread randomly over a far larger range.
+"""
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
@@ -26,13 +27,12 @@ def new_actor(wall_ms: int, chance: int) -> int:
     The top bits are the current minute, so that a causal context that has reached its size limit
     can drop the oldest actors first. `chance` must contain at least 37 random bits.
     """
-    return (wall_ms // _MINUTE_MS) << _CHANCE_BITS | chance % (1 << _CHANCE_BITS) | 1
+    return (wall_ms // 60_000) << _CHANCE_BITS | chance % (1 << _CHANCE_BITS) | 1
 
 
 def successor(actor: int) -> int:
-    """Return the actor that replaces a retired one. It has the same age."""
-    chance = mmh3.mmh3_x64_128_uintdigest(actor.to_bytes(8))
-    return new_actor((actor >> _CHANCE_BITS) * _MINUTE_MS, chance)
+    """Return the actor that replaces a retired one. It sorts as slightly younger."""
+    return actor + _SUCCESSOR_STEP
 
 
 class DotIssuer:

@@ -51,7 +51,7 @@ class Fallback:
     reads from those hints.
     """
 
-    __slots__ = ("_forgot_own", "_hints", "_last_own", "_replica", "_unsynced", "is_syncing")
+    __slots__ = ("_forgotten", "_hints", "_last_own", "_replica", "_unsynced", "is_syncing")
 
     def __init__(self, replica: Replica, hints: Hints) -> None:
         self._replica = replica
@@ -62,7 +62,8 @@ class Fallback:
         has coordinated as a fallback node. Delivered hints are deleted, so without this map a later
         write could accidentally supersede one of those earlier writes.
         """
-        self._forgot_own = False
+        self._forgotten = Timestamp(0)
+        """The newest timestamp of the writes that no longer fit into `_last_own`, or 0."""
         self.is_syncing = False
         """Whether some hint has been written but is not durable yet. While this is False,
         `on_synced` need not be called.
@@ -230,7 +231,7 @@ class Fallback:
         """
         last = self._last_own.get(request.key)
         if last is None:
-            return not self._forgot_own
+            return not self._forgotten
         newest, (actor, counter) = last
         if not request.operation.is_explicit and newest < request.timestamp:
             return True
@@ -238,11 +239,11 @@ class Fallback:
         return seen >= counter
 
     def _note_own(self, key: StorageKey, version: Version) -> None:
-        newest, _ = self._last_own.pop(key, (version.timestamp, version.dot))
+        newest, _ = self._last_own.pop(key, (self._forgotten, version.dot))
         self._last_own[key] = max(version.timestamp, newest), version.dot
         if len(self._last_own) > OWN_WRITES_MAX:
-            del self._last_own[next(iter(self._last_own))]
-            self._forgot_own = True
+            evicted, _ = self._last_own.pop(next(iter(self._last_own)))
+            self._forgotten = max(self._forgotten, evicted)
 
     def _keep(self, owner: NodeNumber, key: StorageKey, record: Record, *, w: int) -> Encoded:
         if not fits(record):

@@ -1,6 +1,6 @@
 """The node clock, which records the writes that this node has seen in each partition.
 
-Each write has an id, its *dot*: the actor (one run of the coordinating node) and a counter. An
+Each write has an id, its *dot*: an actor (kvnode.core.replica.dots) and a counter. An
 actor's counters within a partition have no gaps, so one number, the *floor*, says that every dot up
 to that number has been seen, whether the version is still live or superseded. Dots that arrive out
 of order are kept as intervals above the floor until the gap closes.
@@ -54,8 +54,8 @@ _SEED = 0x666C6F6F  # The hash seed: "floo" in ASCII.
 _MASK = (1 << 64) - 1
 
 Place = tuple[Partition, int]
-"""A (partition, actor) pair, which is the key of one entry of the node clock. An actor is one run
-of a node that coordinates writes.
+"""A (partition, actor) pair, which is the key of one entry of the node clock. An actor identifies
+a process that coordinates writes.
 """
 Run = tuple[int, int]
 """An interval of one actor's write counters that this node has seen, as (first, last)."""
@@ -288,8 +288,8 @@ class NodeClock:
     def raise_to(self, partition: Partition, seen: ClockReport, *, own: Dot) -> None:
         """Merge the node clock that a peer had at the start of a completed anti-entropy comparison.
 
-        `own` is the id (dot) of the last write that this process has issued in the partition. The
-        peer's entry for this process is capped at `own`, because no peer can have seen a later
+        `own` is the id (dot) of the last write of this process's current actor in the partition.
+        The peer's entry for that actor is capped at `own`, because no peer can have seen a later
         write.
         """
         for actor, floor in seen.floors.items():

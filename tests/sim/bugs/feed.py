@@ -53,7 +53,8 @@ def _every_replica():
     """A replica journals only the writes that it has coordinated."""
 
     def is_foreign(replica, key, data):
-        return data and all(one.dot.actor != replica.actor for one in decode(key, data).versions)
+        own = replica.last_own(replica.trees.partition_of(key)).actor
+        return data and all(one.dot.actor != own for one in decode(key, data).versions)
 
     return _without_entries(RecordStore, "commit", is_foreign)
 

@@ -39,7 +39,7 @@ def test_retired_actor_is_replaced_in_its_own_partition_only() -> None:
         issued.append(issuer.next(HERE))
         issuer.spend(HERE, issued[-1])
         issuer.retire(HERE)
-    assert len({*issued}) == 100
+    assert issued == sorted({*issued}), "a full context drops the retired actors first"
     assert {dot.counter for dot in issued} == {1}
     assert max(issued).actor < new_actor(WALL_MS + 60_000, 0), "a later process is younger"
     assert issuer.next(THERE) == Dot(first, 1)

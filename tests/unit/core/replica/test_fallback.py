@@ -441,6 +441,19 @@ def test_put_supersedes_no_delivered_version_once_the_write_history_overflows(
     assert fallback.coordinate("two", ms=9).record.context == context(single=("a2",))
 
 
+def test_put_does_not_supersede_a_newer_version_that_the_fallback_has_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    fallback = FallbackRig()
+    with monkeypatch.context() as patch:
+        patch.setattr(fallback_module, "OWN_WRITES_MAX", 0)
+        fallback.coordinate("newest", ms=9)
+    fallback.hand_over()
+    fallback.coordinate("older", ms=1)
+    assert not covers(fallback.coordinate("between", ms=5).record.context, dot("a1"))
+    assert fallback.coordinate("later", ms=10).record.context == context("a4")
+
+
 def test_fallback_neither_stores_nor_returns_data_of_a_dropped_keyspace() -> None:
     made, dropped, _ = generations_of_carts(5)
     name = next(each for number in range(99) if is_theirs(each := cart(made, b"%d" % number)))
