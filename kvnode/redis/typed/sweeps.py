@@ -56,7 +56,9 @@ def sweep(session: Session, key: bytes, cutoff_ms: int) -> Steps[int]:
     if watermark > header.swept and (removed := (yield from _remove(session, key, watermark))):
         return removed  # The next sweep confirms that no replica has any of them left.
     swept = min(header.changed(cutoff_ms), timestamp(cutoff_ms))
-    is_index_clean = header.key_type != KeyType.SORTED_SET or (
+    # An emptied key of any type may have replaced a sorted set whose index outlived its members.
+    may_have_index = header.key_type == KeyType.SORTED_SET or header.retired
+    is_index_clean = not may_have_index or (
         yield from IndexCheck(session, key, watermark, _replicas(session, key)).repair(cutoff_ms)
     )
     header = yield from _corrected(session, key, header, cutoff_ms)

@@ -70,3 +70,18 @@ def test_expire_succeeds_if_only_its_check_for_an_empty_key_fails():
         stage.separate((c, d))
         stage.call(c, f"SADD {KEY} x")
         assert stage.call(c, f"PEXPIRE {KEY} 1000000") == 1
+
+
+@pytest.mark.slow
+def test_emptied_set_leaves_no_index_of_a_sorted_set_that_it_replaced_during_a_split():
+    with staging():
+        stage = TypedStage(nodes=5)
+        a, b, c, d, _ = stage.nodes
+        stage.separate((a, b, d))
+        assert stage.call(a, f"ZADD {KEY} 6 m") == 1
+        stage.call(c, f"ZREM {KEY} m")  # This side knows no score, so the index entry stays.
+        assert stage.call(c, f"SADD {KEY} x") == 1
+        stage.heal()
+        stage.run(5)
+        assert stage.call(c, f"SREM {KEY} x") == 1
+        stage.until(lambda: not any(map(stage.records, stage.nodes)))
