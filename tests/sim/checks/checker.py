@@ -212,6 +212,7 @@ class Watch:
         """Check what a node is about to store."""
         last = {(family, name): data for family, name, data in batch.changes}
         if (incarnation := self._cluster.hosts[node].incarnation) is not None:
+            self._cluster.hosts[node].losses.note_issued(incarnation.replica)
             keys = (StorageKey(name) for family, name in last if family is Family.RECORDS)
             for partition in {*map(self._cluster.partition_of, keys)}:
                 actors = actors_of(incarnation.replica, partition)

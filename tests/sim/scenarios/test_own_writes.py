@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.core.base.batch import Family
 from kvnode.core.ring.changes import AlterKeyspace
-from kvnode.core.versions.dvvset import EMPTY
+from kvnode.core.versions.dvvset import EMPTY, Dot
 from tests.sim.checks.checker import OK
 from tests.sim.checks.healing import end_well
 from tests.sim.scenarios.clusters import KEY, NAME, SIBLINGS, held, values
@@ -103,3 +103,16 @@ def test_replica_loses_a_record_whose_other_copy_is_a_hint(seed: int) -> None:
     cart.until(lambda: host.incarnation.integrity.recovered)
     cart.add(b"bread", w=2)
     cart.check_both_survive()
+
+
+def test_checker_excuses_only_the_dots_that_a_retired_actor_has_issued(seed: int) -> None:
+    cart = Cart(seed)
+    cart.add(b"apple", w=3)
+    host, partition = cart.world.hosts[cart.writer], cart.world.partition_of(NAME)
+    last = host.incarnation.replica.last_own(partition)
+    host.disk.garble(Family.RECORDS, NAME)
+    cart.client(cart.writer).get(KEY)
+    cart.until(lambda: host.incarnation.integrity.recovered)
+    assert host.incarnation.replica.last_own(partition).actor != last.actor
+    assert host.losses.may_have_lost(partition, last)
+    assert not host.losses.may_have_lost(partition, Dot(last.actor, last.counter + 1))

@@ -10,7 +10,6 @@ Other damage, such as a flipped bit in the log, loses nothing until the store is
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
 from kvnode.core.base.batch import Family
@@ -43,6 +42,8 @@ class Losses:
         """The partitions whose node clocks were at risk at the last look."""
         self._garbled = 0
         """How many records had been garbled at the last look."""
+        self._issued: dict[tuple[Partition, int], int] = {}
+        """For each partition and actor, the last counter issued. A node forgets a retired one's."""
         self._dots: dict[tuple[Partition, int], int] = {}
         """For each partition and actor, the last counter issued while its clock was at risk."""
 
@@ -55,6 +56,12 @@ class Losses:
         """Count the current journal as lost, unless the store has recovered from its last loss."""
         if self._is_recovering and self._host.journal is not None:
             self._journals.add(self._host.journal.id)
+
+    def note_issued(self, replica: Replica) -> None:
+        """Record the last dot of each current actor. Call this whenever the node writes."""
+        for partition in replica._issuer.written():
+            actor, counter = replica.last_own(partition)
+            self._issued[partition, actor] = counter
 
     def look(self) -> None:
         """Note the dots that are at risk, and whether the risk has ended. Call this after syncs."""
@@ -78,7 +85,8 @@ class Losses:
             self._is_recovering = has_copy or not (has_met_all and replica.is_proven)
         for partition in exposed | self._exposed:
             *retired, current = actors_of(replica, partition)
-            self._dots.update({(partition, actor): sys.maxsize for actor in retired})
+            for actor in retired:
+                self._dots[partition, actor] = self._issued.get((partition, actor), 0)
             self._dots[partition, current] = replica.last_own(partition).counter
         self._exposed = exposed
 
