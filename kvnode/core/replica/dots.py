@@ -31,7 +31,7 @@ def new_actor(wall_ms: int, chance: int) -> int:
 
 
 def successor(actor: int) -> int:
-    """Return the actor that replaces a retired one. It sorts as slightly younger."""
+    """Return the actor that replaces a retired one. A full context drops the older first."""
     return actor + _SUCCESSOR_STEP
 
 

@@ -195,7 +195,7 @@ class Replica(RecordStore):
     def follow(self, topology: Topology) -> None:
         """Apply a new topology, and recompute which keyspaces have fewer replicas than others."""
         super().follow(topology)
-        self._retire_moved_actors(topology)
+        self._retire_actors_if_role_changes(topology)
         self.topology = topology
         most = topology.replicas
         self.narrow = frozenset(each.stored for each in topology.keyspaces if each.copies < most)
@@ -204,9 +204,9 @@ class Replica(RecordStore):
         """
         self._partition_shift = 64 - topology.partition_bits
 
-    def _retire_moved_actors(self, topology: Topology) -> None:
-        """Retire the actor of each partition in which a new topology makes this node a replica of a
-        keyspace, or ends that.
+    def _retire_actors_if_role_changes(self, topology: Topology) -> None:
+        """Retire the actor of each partition in which this node becomes or stops being a replica
+        of some keyspace.
 
         A replica finds its earlier writes in its records, and a fallback node in its hints. Neither
         finds those that it coordinated in the other role, or in a partition that it has given up.
