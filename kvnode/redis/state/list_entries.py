@@ -24,9 +24,12 @@ FIRST: Final = KeyType.LIST.letter
 LAST: Final = bytes((KeyType.LIST + 1,))
 """Sorts after every position."""
 COMMAND_ID_BYTES = 12
+RETURNING: Final = bytes(COMMAND_ID_BYTES)
+"""The command id of a claim whose item is being requeued."""
 CLAIM_BYTES = 64
 """A claim is at most this much larger than its item, not counting the key that it moves to."""
 _UNIQUE_BYTES = 6
+_GROWN_NAME_BYTES = 256
 _MIDDLE = 1 << 63
 _ESCAPED = b"\0\0"
 
@@ -93,8 +96,15 @@ def between(left: bytes, right: bytes, random: Random) -> bytes:
         low, high = (int.from_bytes(each[:size].ljust(size, b"\0")) for each in (left, right))
         if high - low > 1:
             break
-    # No name ends in a zero byte, so that there is room between any two.
+    # The name does not end in a zero byte, so that there is room between it and `left`.
     return ((low + high) // 2).to_bytes(size) + random.randbytes(_UNIQUE_BYTES - 1) + b"\x80"
+
+
+def requeued(name: bytes) -> bytes:
+    """Return the position to which an item returns, which directly follows its old one."""
+    if len(name) < _GROWN_NAME_BYTES:
+        return after(name)
+    return (int.from_bytes(name) + 1).to_bytes(len(name))  # An item can return without end.
 
 
 def after(name: bytes) -> bytes:

@@ -239,12 +239,8 @@ class _Preparer:
             operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
         write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
         timestamp = self._clock.tick(now_ms) if request.timestamp is None else request.timestamp
-        if (
-            type(request.key) is MemberKey
-            and type(operation) in (Put, Join)
-            and not request.is_restored
-        ):
-            validator.require_timely(timestamp, now_ms)
+        if type(request.key) is MemberKey and type(operation) in (Put, Join):
+            validator.require_timely(request.began_ms or ms_of_hlc(timestamp), now_ms)
         return validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w, self._deadline_us,
             request.context, write_id, timestamp, request.generation, operation, scope,

@@ -63,8 +63,8 @@ class Write(NamedTuple):
     """
     generation: int = 0
     """If set, the write fails unless this is `Keyspace.generation` + 1."""
-    is_restored: bool = False
-    """Whether a member may have an old timestamp, as one from a backup or a resumed move has."""
+    began_ms: int = 0
+    """When the write of a member began, if the member keeps an older timestamp."""
     consistency: str = ""
     region: str = ""
     moment: Moment = PRESENT

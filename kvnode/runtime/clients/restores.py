@@ -67,7 +67,7 @@ def restored_writes(request: kv_pb2.RestoreRequest, *, now_ms: int) -> tuple[lis
                 write_id=version.write_id,
                 timestamp=version.timestamp,
                 generation=request.generation,
-                is_restored=True,
+                began_ms=now_ms,
             )
             for version in live
         )

@@ -228,16 +228,13 @@ class Validator:
             operation, None, scope, moment,
         ))  # fmt: skip
 
-    def require_timely(self, timestamp: int, now_ms: int) -> None:
-        """Refuse a member whose timestamp is so old that the cleanup job may have passed it.
+    def require_timely(self, began_ms: int, now_ms: int) -> None:
+        """Refuse a member's write that began so long ago that the cleanup job may have passed it.
 
         Raises:
             InvalidOperation: The write is too late.
         """
-        if (
-            now_ms - (timestamp >> LOGICAL_BITS)
-            > self._limits.max_skew_ms + self._limits.timeout_ms
-        ):
+        if now_ms - began_ms > self._limits.max_skew_ms + self._limits.timeout_ms:
             raise InvalidOperation("the command was delayed for too long", ErrorCode.TIMEOUT)
 
     def authorize(self, ops: list[Op], failures: list[Failure]) -> list[Op]:

@@ -82,6 +82,18 @@ def test_an_item_returns_if_its_client_gives_up_on_a_frozen_node(nodes, redis, p
     )
 
 
+def test_an_item_that_returns_during_a_delete_is_deleted(nodes, redis):
+    keys = [f"deleted:{number}" for number in range(scaled(30, soak=300))]
+    for key in keys:
+        client = connect(nodes, 0)
+        assert (client("PING"), redis("RPUSH", key, "job", "other")) == (b"PONG", 2)
+        client.socket.sendall(packed("LPOP", key))
+        reset(client)
+        assert redis("DEL", key) == 1
+    until_disconnected(nodes)
+    assert [key for key in keys if redis("LLEN", key)] == []
+
+
 @pytest.mark.parametrize("pop", POPS)
 @pytest.mark.parametrize("end", ["half-close", "reset"])
 def test_an_item_that_its_client_has_read_does_not_return(nodes, redis, pop, end):

@@ -139,9 +139,8 @@ class Excuse(StrEnum):
     """A pop writes a pop claim, replies, and removes the pop claim, but failed before the last
     step.
 
-    The item that is offered again can also outlive a DEL that was still in a hint. An LMOVE that is
-    completed after such a failure puts its item into the destination a second time only if the
-    first copy has been popped and its tombstone reaped.
+    An LMOVE that is completed after such a failure puts its item into the destination a second time
+    only if the first copy has been popped and its tombstone reaped.
     """
 
 

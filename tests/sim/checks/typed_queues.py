@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from tests.sim.checks.excuses import Excuse, Finding, Granted
 from tests.sim.checks.history import NOT_APPLIED, OK
-from tests.sim.checks.typed_checks import POPS, Added, MemberRules
+from tests.sim.checks.typed_checks import POPS, MemberRules
 from tests.sim.checks.typed_history import Command, TypedHistory
 
 MOVED = "m"
@@ -62,7 +62,7 @@ class QueueRules:
                 if is_rival and is_known and not self._may_be_requeued(take, command):
                     return Finding("14-taken-once", f"{command} returns the item of {take}")
             removal = rules.why_gone(push) if self._history is self._source else None
-            if removal is not None and not self._may_outlive(push, removal):
+            if removal is not None:
                 return Finding("14-deleted-stays-deleted", f"{command} has {item} after {removal}")
         return None
 
@@ -89,17 +89,6 @@ class QueueRules:
         began_us = min(each.began_us for each in (first, later, *moves))
         doubt_us = 1_000 * world.limits.pop_in_doubt_ms - self._history.slack_us(granted)
         return world.now_us >= began_us + doubt_us
-
-    def _may_outlive(self, push: Added, removal: Command) -> bool:
-        """Return whether an item may have been requeued by a node that had missed a removal."""
-        history, granted = self._history, self._granted
-        takes = (each for each in history.commands if each.name in POPS)
-        return (
-            Excuse.POP_IN_DOUBT in granted
-            and history.world.watch.conditional.has_faults
-            and any(each.ended_us > push.command.began_us for each in takes if each.outcome != OK)
-            and history.may_be_stale(removal, granted)
-        )
 
 
 def check_order(

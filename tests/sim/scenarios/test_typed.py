@@ -10,10 +10,13 @@ from dataclasses import replace
 import pytest
 
 from kvnode.redis.typed import sweeps
+from kvnode.runtime.clients.requests import ConditionalCall, Write
+from kvproto.conditional import Action
 from tests.sim.checks.history import NOT_APPLIED
 from tests.sim.checks.story import Broken
 from tests.sim.run import run
-from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, TypedStage, staging
+from tests.sim.scenarios.stage import is_request
+from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, TypedStage, is_member_write, staging
 from tests.sim.workloads.generate import TYPED_SEEDS, generate
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
@@ -85,3 +88,47 @@ def test_emptied_set_leaves_no_index_of_a_sorted_set_that_it_replaced_during_a_s
         stage.run(5)
         assert stage.call(c, f"SREM {KEY} x") == 1
         stage.until(lambda: not any(map(stage.records, stage.nodes)))
+
+
+def leave_claim(stage, home):
+    """Pop one of a list's two items, and never let the home remove the claim."""
+    stage.call(home, f"RPUSH {KEY} x y")
+    stage.delay(home, lambda it: type(it) is ConditionalCall and it.request.action is Action.DELETE)
+    assert stage.call(home, f"LPOP {KEY}") == "x"
+
+
+def await_doubt(stage):
+    stage.run(stage.world.limits.pop_in_doubt_ms / 1_000 + 0.1)
+
+
+def test_item_that_is_requeued_during_a_delete_is_deleted(stage):
+    home, other, _ = stage.nodes
+    leave_claim(stage, home)
+    held = stage.delay(other, lambda it: type(it) is Write and it.key == KEY.encode())
+    delete = stage.begin(other, f"DEL {KEY}")
+    stage.until(lambda: held)
+    await_doubt(stage)
+    stage.hold(is_request, (other,))
+    held[0]()  # The delete takes its timestamp, but reaches no replica yet.
+    stage.run(0.01)
+    assert stage.call(home, f"LLEN {KEY}") == 2
+    stage.allow(is_request)
+    stage.deliver(is_request, other, home)
+    stage.until(lambda: delete.outcome is not None)
+    assert delete.reply == 1
+    assert stage.call(home, f"LLEN {KEY}") == 0
+
+
+@pytest.mark.slow
+def test_requeue_that_stalls_until_its_deleted_list_is_reaped_stores_nothing(stage):
+    home, other, _ = stage.nodes
+    leave_claim(stage, home)
+    await_doubt(stage)
+    held = stage.delay(home, is_member_write)
+    stage.begin(home, f"LLEN {KEY}")
+    stage.until(lambda: held)
+    assert stage.call(other, f"DEL {KEY}") == 1
+    stage.until(lambda: not any(map(stage.records, stage.nodes)))
+    held[0]()
+    stage.run(0.5)
+    assert not any(map(stage.records, stage.nodes))

@@ -27,6 +27,7 @@ from kvnode.redis.execution.table import all_commands
 from kvnode.redis.lua.cache import sha_of
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import node_session
+from kvnode.redis.typed.lists.procedures import list_give_back, list_pop
 from kvnode.redis.values.stored import store
 from kvnode.runtime import clock
 from kvnode.runtime.clients.requests import Write
@@ -500,6 +501,16 @@ async def test_a_large_value_of_which_only_some_parts_fit_is_refused(monkeypatch
         refused = await site.execute(parts[1])
         with pytest.raises(CommandError, match=r"^OOM "):
             steps.send([stored, *[refused] * (len(parts) - 1)])
+
+
+async def test_an_item_returns_to_a_full_keyspace(monkeypatch):
+    async with site_with(max_bytes=LIMIT) as site:
+        redis, session = site.connect(), node_session(site.redis.host, "default")
+        await redis("RPUSH", "k", "job")
+        await FullKeyspace(site, monkeypatch).set(True)
+        _, held = await site.run_steps(list_pop(session, b"k", [b"c" * 12, b"", b"1"]))
+        await site.run_steps(list_give_back(session, b"k", held))
+        assert await redis("LRANGE", "k", 0, -1) == [b"job"]
 
 
 async def test_a_script_may_return_the_refusal_that_it_has_caught(monkeypatch):

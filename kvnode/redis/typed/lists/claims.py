@@ -6,10 +6,11 @@ once it has sent the reply. A claim that stays for `pop_in_doubt_ms` is *in doub
 Invariants:
 - An item becomes a claim, and a claim changes, only by a conditional write on its version.
 - A claim holds its item, so the item is stored at every moment.
-- A move's claim is removed only after the destination has the item.
+- The claim of a move or a requeued item is removed only after the item has its new position.
 - Every attempt of a move writes the same position with the same timestamp, so a repeated put loses
   against the claim or the tombstone of whichever command has taken the copy. Only a move that is
   completed much later, and finds nothing at that position, takes a new timestamp.
+- A requeued item keeps its timestamp, so every delete or expiry since its push removes it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from kvnode.core.base.moment import Moment
 from kvnode.core.messages.events import Failure, Outcome
 from kvnode.redis.procedures.steps import (
     REQUESTS_PER_STEP,
@@ -30,7 +32,7 @@ from kvnode.redis.procedures.steps import (
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
 from kvnode.redis.state.key_queues import await_turn
-from kvnode.redis.state.list_entries import Claim, Destination, claim_in, item_in
+from kvnode.redis.state.list_entries import RETURNING, Claim, Destination, claim_in, item_in
 from kvnode.redis.state.list_memory import Taker
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
@@ -47,6 +49,8 @@ _RESOLVED_AT_ONCE = 32
 _RESOLVE_AGAIN_MS = 1_000
 _RETRY_PAUSES_S = (0.1, 0.5, 2.0, 5.0)
 _READ = ConditionalRequest(Action.READ, is_raw=True)
+_ADMITTED = Moment(0, is_admitted=True)
+"""Lets an item return to a full keyspace, because it only takes the space of its claim."""
 
 
 class Taken(NamedTuple):
@@ -278,26 +282,33 @@ def list_position(session: Session, key: bytes, arguments: list[bytes]) -> Steps
 @home_procedure(repeatable=True)
 def list_put(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
     """Store a moved item, unless it was stored and removed before. This can be repeated."""
-    name, stamp, item = arguments[0], int(arguments[1]), arguments[2]
+    place = Destination(key, arguments[0], int(arguments[1]))
+    yield from _put(session, place, arguments[2], is_moved=True)
+    return None
+
+
+def _put(session: Session, place: Destination, item: bytes, *, is_moved: bool) -> Steps[None]:
+    """Store the item of a claim, which is either moved or requeued, at its new position."""
+    (key, name, stamp), began_ms = place, session.host.wall_ms()
     with session.host.lists.use(session.keyspace, key) as memory:
         home = HomeList(session, key, memory, writes=True)
         try:
-            (found,) = yield from home.open(home.key.reads([name]))
+            with memory.watch() as watch:  # Another attempt may store the item meanwhile.
+                (found,) = yield from home.open(home.key.reads([name]))
         except WrongType:
-            return None  # The key was replaced after the move began, which removes the item too.
-        if is_long_ago(home, stamp) and not found.timestamp:
+            return  # The key was replaced after the claim was made, which removes the item too.
+        if is_moved and is_long_ago(home, stamp) and not found.timestamp:
             # The cleanup job may have raised the watermark since, although nobody deleted the key.
             stamp = home.key.stamp
         if stamp <= home.key.watermark or found.timestamp > stamp:
-            return None
+            return
         # The watermark has just been checked, so an old timestamp need not be refused as late.
-        write = home.key.writing(name, list_entries.stored(item), stamp)._replace(is_restored=True)
-        is_new = not found.timestamp and name not in memory.in_flight
+        write = home.key.writing(name, list_entries.stored(item), stamp)._replace(began_ms=began_ms)
+        is_new = not found.timestamp and name not in watch.changed
         memory.is_suspect |= not is_new
-        with home.adding([name] if is_new else [], is_pushed=True):
+        with home.adding([name] if is_new else [], is_pushed=is_moved):
             yield from home.create()
-            yield from execute(write)
-    return None
+            yield from execute(write if is_moved else write._replace(moment=_ADMITTED))
 
 
 def is_long_ago(home: HomeList, stamp: int) -> bool:
@@ -338,32 +349,38 @@ def _resolve(home: HomeList, name: bytes) -> Steps[None]:
             return
         if claim.destination is not None:
             yield from deliver(home, Taken(name, version, claim))
-        elif limits.pop_in_doubt == "requeue" and claim.written > home.key.watermark:
+        elif limits.pop_in_doubt == "requeue" or claim.command == RETURNING:
             yield from _requeue(home, Taken(name, version, claim))
             return
         yield from list_release(home.session, home.key.key, [name, b"%d" % version])
 
 
 def give_back(home: HomeList, name: bytes, version: int) -> Steps[None]:
-    """Requeue an item if its claim still has this version.
+    """Requeue an item if its claim still has this version, or finish an earlier attempt to do so.
 
     Raises:
         CommandError: A request failed.
     """
     found, claim = yield from _confirm(home, name)
-    if claim is not None and found == version and claim.written > home.key.watermark:
-        yield from _requeue(home, Taken(name, version, claim))
+    if claim is not None and (found == version or claim.command == RETURNING):
+        yield from _requeue(home, Taken(name, found, claim))
 
 
 def _requeue(home: HomeList, taken: Taken) -> Steps[None]:
-    """Turn a claim into an item again, at its old position."""
-    value = list_entries.stored(taken.claim.item)
-    with home.adding([taken.name]):
-        yield from home.create()
-        call = replacing(home.session, home.key.key, taken.name, taken.version, value)
-        if (yield from execute(call)).verdict is not Verdict.WON:
+    """Take a claim from its command, store its item next to it, and remove it.
+
+    The item cannot replace the claim, because it would then be newer than a concurrent delete.
+    """
+    session, key, (name, version, claim) = home.session, home.key.key, taken
+    if claim.command != RETURNING:
+        value = claim._replace(command=RETURNING).encoded()
+        seen: Decision = yield from execute(replacing(session, key, name, version, value))
+        if seen.verdict is not Verdict.WON:
             raise CommandError("the claim has changed", "TRYAGAIN")
-    home.memory.claims.pop(taken.name, None)
+        version = seen.version
+    place = Destination(key, list_entries.requeued(name), claim.written)
+    yield from _put(session, place, claim.item, is_moved=False)
+    yield from list_release(session, key, [name, b"%d" % version])
 
 
 def _confirm(home: HomeList, name: bytes) -> Steps[tuple[int, Claim | None]]:

@@ -220,6 +220,68 @@ async def test_an_item_in_doubt_is_removed_if_the_setting_says_drop(site):
     assert await redis("LPOP", "k", 5) == [b"second"]
 
 
+async def pop_and_give_back(site, count=b"1"):
+    _, held = await at_home(site, procedures.list_pop, b"k", COMMAND, b"", count)
+    await at_home(site, procedures.list_give_back, b"k", *held)
+
+
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_an_item_keeps_its_place_however_often_it_is_requeued(site, monkeypatch):
+    monkeypatch.setattr(list_entries, "_GROWN_NAME_BYTES", 32)
+    redis, inserted = site.connect(), [b"%d" % number for number in range(90)]
+    await redis("RPUSH", "k", "job", "last")
+    await redis.pipeline(*[("LINSERT", "k", "AFTER", "job", each) for each in inserted[::-1]])
+    for _ in range(20):
+        await pop_and_give_back(site, b"2")
+    assert await redis("LRANGE", "k", 0, -1) == [b"job", *inserted, b"last"]
+    names = await stored_names(site, b"k")
+    assert (await redis("LLEN", "k"), len(names), len(names[0])) == (92, 92, 32)
+
+
+@pytest.mark.parametrize("step", ["_put", "list_release"])
+@pytest.mark.parametrize("is_repeated", [False, True])
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_an_interrupted_requeue_is_completed_once(site, monkeypatch, step, is_repeated):
+    def fail(*_, **__):
+        raise CommandError("a replica is out of reach", "NOREPLICAS")
+
+    redis = site.connect()
+    await redis("RPUSH", "k", "job")
+    _, held = await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1")
+    with monkeypatch.context() as patch:
+        patch.setattr(claims, step, fail)
+        with pytest.raises(CommandError):
+            await at_home(site, procedures.list_give_back, b"k", *held)
+    await replace_home(site)
+    if is_repeated:
+        await at_home(site, procedures.list_give_back, b"k", *held)
+    else:
+        await redis("LLEN", "k")
+        shorten_doubt(site, b"k", pop_in_doubt="drop")
+        while held[0] in await stored_names(site, b"k"):
+            await redis("LLEN", "k")
+    assert await redis.pipeline("LRANGE k 0 -1", "LLEN k") == [[b"job"], 1]
+    assert len(await stored_names(site, b"k")) == 1
+
+
+@pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
+async def test_two_attempts_to_requeue_an_item_count_it_once(site, monkeypatch, no_passes):
+    redis, opening = site.connect(), claims.HomeList.open
+    await redis("RPUSH", "k", "job")
+    _, held = await at_home(site, procedures.list_pop, b"k", COMMAND, b"", b"1")
+
+    def overtaken(home, reads=(), **options):
+        results = yield from opening(home, reads, **options)
+        if reads:
+            monkeypatch.setattr(claims.HomeList, "open", opening)
+            yield from procedures.list_give_back(session_of(site), b"k", held)
+        return results
+
+    monkeypatch.setattr(claims.HomeList, "open", overtaken)
+    await at_home(site, procedures.list_give_back, b"k", *held)
+    assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [1, [b"job"]]
+
+
 @pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
 async def test_a_pop_and_a_move_that_are_repeated_at_a_new_home_find_their_claims(site):
     redis = site.connect()
