@@ -638,6 +638,8 @@ class Hello(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     AGREED_MS_FIELD_NUMBER: _builtins.int
     IN_MEMORY_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
+    KNOWN_EARLIER_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     incarnation: _builtins.int
     start_number: _builtins.int
@@ -670,6 +672,14 @@ class Hello(_message.Message):
     def agreed_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """As in Heartbeat."""
 
+    @_builtins.property
+    def earlier(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Incarnations of the sender that preceded `incarnation`, newest first. Not sent before 0.5.0, nor is the next field."""
+
+    @_builtins.property
+    def known_earlier(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The `earlier` of `known_incarnation`, if the sender still has it."""
+
     def __init__(
         self,
         *,
@@ -691,10 +701,12 @@ class Hello(_message.Message):
         feature_level: _builtins.int = ...,
         agreed_ms: _abc.Iterable[_builtins.int] | None = ...,
         in_memory: _builtins.bool = ...,
+        earlier: _abc.Iterable[_builtins.int] | None = ...,
+        known_earlier: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "earlier", b"earlier", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_earlier", b"known_earlier", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

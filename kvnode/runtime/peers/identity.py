@@ -10,6 +10,11 @@ remembers it. This detects a store that has lost writes:
 - If an empty store receives a topology in which its node already votes, the node also becomes
   unproven, because no remaining peer may know its earlier incarnation.
 
+One rollback can erase several incarnations, and peers can report them at different times. A peer
+therefore reports an incarnation together with those that preceded it. The new store id *covers* all
+of them, so a later report of one does not replace that id, which would expire feed cursors. Start
+numbers could not decide this, because an old directory uses them again.
+
 If a peer reports that another incarnation holds this identity (kvnode.runtime.peers.incarnations),
 the node restores its previous start number and exits. A copy that is started repeatedly therefore
 never overtakes the original.
@@ -36,7 +41,7 @@ import asyncio
 import logging
 import struct
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
@@ -89,7 +94,11 @@ _INCARNATIONS_MAX = 64
 If a peer was away for more restarts than this, the node wrongly assumes that it has lost writes,
 and needlessly catches up with the other replicas.
 """
+_EARLIER_MAX = 16
+"""How many of the incarnations that preceded its current one a node announces to its peers."""
 _NUMBER = struct.Struct("<Q")
+_COVERED = b"covered-incarnations"
+"""The key in Family.META of the lost incarnations that preceded a change of the store id."""
 _OWN_START = b"start"
 _PEER_START = b"peer-start/"
 TOPOLOGY = b"topology"
@@ -211,7 +220,14 @@ class NodeIdentity:
         For each of them, the store either has the writes or has already recorded that it may lack
         them.
         """
+        self._covered: tuple[int, ...] = ()
+        """Incarnations that preceded a lost one, for which the store has taken a new id."""
         self._peers: dict[str, Incarnation] = {}
+        self._earlier: dict[str, tuple[int, ...]] = {}
+        """The incarnations that preceded each one in `_peers`, if it has sent a hello to this run.
+
+        They are not stored. Without them, a restored peer at worst takes a new store id twice.
+        """
         self._levels: dict[int, FeatureLevel] = {}
         """The feature level of each incarnation in `_peers`, if it is known."""
         self._in_memory: frozenset[int] = frozenset()
@@ -233,8 +249,8 @@ class NodeIdentity:
         This must happen before the node coordinates any write.
         """
         batch = WriteBatch()
-        found, levels, in_memory = self._engine.multi_get(
-            Family.META, [_OWN_START, LEVELS, _IN_MEMORY]
+        found, levels, in_memory, covered = self._engine.multi_get(
+            Family.META, [_OWN_START, LEVELS, _IN_MEMORY, _COVERED]
         )
         if isinstance(found, ReadFailure):
             raise StorageDamaged(
@@ -248,6 +264,8 @@ class NodeIdentity:
             self._load_levels(levels)
         if isinstance(in_memory, bytes):
             self._set_in_memory(frozenset(each for (each,) in _NUMBER.iter_unpack(in_memory)))
+        if isinstance(covered, bytes):
+            self._covered = tuple(each for (each,) in _NUMBER.iter_unpack(covered))
         self.start_number = previous + 1
         self._incarnations = (self.incarnation, *incarnations)[:_INCARNATIONS_MAX]
         batch.put(Family.META, _OWN_START, self._packed_start())
@@ -285,6 +303,8 @@ class NodeIdentity:
             start_number=self.start_number,
             known_start=known.start,
             known_incarnation=known.incarnation,
+            earlier=self._incarnations[1 : 1 + _EARLIER_MAX],
+            known_earlier=self._earlier.get(to, ()),
             wall_ms=self._wall_ms(),
             place=self.place,
             claimed_ms=self.claimed_ms,
@@ -410,6 +430,8 @@ class NodeIdentity:
         if claim.incarnation != known.incarnation and claim.start > known.start:
             self._peers[hello.node] = claim
             batch.put(Family.META, _PEER_START + hello.node.encode(), claim.pack())
+        if claim.incarnation == self.known_incarnation(hello.node).incarnation:
+            self._earlier[hello.node] = tuple(hello.earlier[:_EARLIER_MAX])
         self._remember_level(hello, batch)
         self._remember_store(hello, batch)
         if batch:
@@ -489,7 +511,7 @@ class NodeIdentity:
         """Mark the store as possibly missing writes (unproven).
 
         A peer remembers a run of this node that the store does not, so the store is an older copy
-        or was wiped.
+        or was wiped. The store also takes a new id, unless its id already covers that run.
         """
         log.error(
             "store_is_older peer=%s knows_start=%d own_start=%d: this node's reads do not "
@@ -502,12 +524,21 @@ class NodeIdentity:
         # This batch marks the whole store as unproven. The main loop's next write records the
         # individual partitions.
         self._replica.mark_unproven(self._replica.proofs.owned())
-        self._node.reset_store_id(self.incarnation, batch)
+        if hello.known_incarnation not in self._covered:
+            self._node.reset_store_id(self.incarnation, batch)
+            self._cover(hello.known_earlier[:_EARLIER_MAX], batch)
         self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
             :_INCARNATIONS_MAX
         ]
         mark_all_unproven(batch)
         self._write_start(batch)
+
+    def _cover(self, earlier: Sequence[int], batch: WriteBatch) -> None:
+        """Record the incarnations that preceded a lost one, in the batch with the new store id."""
+        known = {*self._incarnations, *self._covered}
+        if lost := [each for each in earlier if each not in known]:
+            self._covered = (*lost, *self._covered)[:_INCARNATIONS_MAX]
+            batch.put(Family.META, _COVERED, b"".join(map(_NUMBER.pack, self._covered)))
 
     def _write_start(self, batch: WriteBatch) -> None:
         batch.put(Family.META, _OWN_START, self._packed_start())
@@ -861,7 +892,8 @@ class NodeIdentity:
 
 def is_identity_key(key: bytes) -> bool:
     """Return whether a key of Family.META holds a part of a `NodeIdentity`."""
-    return key in (_OWN_START, TOPOLOGY, LEVELS, _IN_MEMORY) or key.startswith(_PEER_START)
+    is_fixed = key in (_OWN_START, TOPOLOGY, LEVELS, _IN_MEMORY, _COVERED)
+    return is_fixed or key.startswith(_PEER_START)
 
 
 def known_peers(engine: Engine) -> dict[str, Incarnation]:

@@ -159,6 +159,50 @@ def test_unknown_incarnation_reported_by_several_peers_is_handled_once() -> None
     assert is_proven(again)
 
 
+def journal_id(identity: NodeIdentity) -> int:
+    return identity._node.replica.journal.origin.journal_id
+
+
+def test_store_keeps_its_new_id_when_a_peer_reports_an_earlier_run_of_the_same_rollback() -> None:
+    engine = FaultyEngine()
+    informed, behind = start(FaultyEngine(), 22, name="n2"), start(FaultyEngine(), 33, name="n3")
+    start(engine, 11)
+    backup = engine.spaces.families[Family.META].copy()
+    meet(start(engine, 12), behind)
+    meet(start(engine, 13), informed)
+    engine.spaces.families[Family.META] = backup
+    restored = start(engine, 14)
+    meet(restored, informed)
+    assert journal_id(restored) == 14
+
+    again = start(engine, 15)
+    before = journal_id(again)
+    meet(again, behind)
+
+    assert journal_id(again) == before != 15
+    assert not is_proven(again)
+
+
+def test_store_takes_a_new_id_for_a_run_with_a_low_start_number_after_its_recovery() -> None:
+    engine = FaultyEngine()
+    informed, other = start(FaultyEngine(), 22, name="n2"), start(FaultyEngine(), 33, name="n3")
+    start(engine, 11)
+    backup = engine.spaces.families[Family.META].copy()
+    for life in (12, 13):
+        meet(start(engine, life), informed)
+    engine.spaces.families[Family.META] = backup.copy()
+    meet(start(engine, 14), informed)
+    recovered = engine.spaces.families[Family.META].copy()
+    engine.spaces.families[Family.META] = backup
+    meet(start(engine, 15), other)  # This run has the same start number as run 12.
+    engine.spaces.families[Family.META] = recovered
+
+    back = start(engine, 16)
+    meet(back, other)
+
+    assert journal_id(back) == 16
+
+
 def test_start_record_of_an_older_version_is_understood() -> None:
     engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     meet(start(engine, 11), other)
