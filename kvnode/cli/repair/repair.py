@@ -30,6 +30,8 @@ RECONNECT_WAIT_S = 5.0
 """Seconds to wait for two nodes that cannot reach each other, since a broken connection often
 recovers quickly.
 """
+RESPONSE_WAIT_S = 10.0
+"""Seconds to wait for a node that is slow, but that its peers do not report as down."""
 _ROWS_MAX = 20
 
 Answers = Mapping[str, "kv_pb2.Repair | None"]
@@ -178,8 +180,9 @@ def _call_members(
     cluster_id: bytes, members: dict[str, str], method: str, request: _Message
 ) -> Answers:
     answers = admin_rpc.call_all(
-        members, method, request, kv_pb2.Repair.FromString, cluster_id=cluster_id
-    )
+        members, method, request, kv_pb2.Repair.FromString,
+        timeout_s=RESPONSE_WAIT_S, cluster_id=cluster_id, skips_down=True,
+    )  # fmt: skip
     responses = {members[address]: answer for address, answer in answers.items()}
     return {node: None if isinstance(one, str) else one for node, one in responses.items()}
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from kvnode.cli import admin_rpc
 from kvnode.cli.repair import repair
 from kvnode.cli.repair.repair import Lines, RepairProgress
 from kvproto import kv_pb2
@@ -118,6 +120,20 @@ def test_repair_does_not_wait_for_a_dead_node(run: Run) -> None:
     assert (
         err == "kvnode: no response from n2; the repair of its replicas continues when it is back\n"
     )
+
+
+@pytest.mark.slow
+def test_repair_waits_for_a_node_that_is_only_slow(run: Run) -> None:
+    class Slow(FakeRepair):
+        def _get(self, data: bytes) -> kv_pb2.Repair:
+            time.sleep(admin_rpc.TIMEOUT_S + 0.2)
+            return super()._get(data)
+
+    one = Slow(*(response(state, line(0, "n2", state)) for state in ("running", "done")))
+    with cluster(one, FakeRepair(response("done"))) as seed:
+        code, out, err = run("repair", "--seeds", seed)
+    assert (code, err) == (0, "")
+    assert "compared 1 of 1 replica pair" in out
 
 
 def test_repair_does_not_wait_for_a_node_whose_disk_has_stalled(run: Run) -> None:
