@@ -48,7 +48,9 @@ def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[.
             nodes.kill(node)
             rmtree(nodes.store(node))
         nodes.start("n3", "n4")
-        with pytest.raises(kvclient.Unavailable, match="run `kvnode recover`"):
+        # The nodes refuse just before the deadline, so a late refusal leaves the client uncertain.
+        errors = kvclient.Unavailable, kvclient.Uncertain
+        with pytest.raises(errors, match="run `kvnode recover`"):
             db.create_keyspace("carts", timeout=3)
         status, printed = nodes.run("recover", "--yes")
         assert status == 0, printed
