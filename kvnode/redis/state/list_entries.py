@@ -30,6 +30,7 @@ CLAIM_BYTES = 64
 """A claim is at most this much larger than its item, not counting the key that it moves to."""
 _UNIQUE_BYTES = 6
 _GROWN_NAME_BYTES = 256
+"""A name of this length no longer grows when its item is requeued, which can happen many times."""
 _MIDDLE = 1 << 63
 _ESCAPED = b"\0\0"
 
@@ -104,7 +105,7 @@ def requeued(name: bytes) -> bytes:
     """Return the position to which an item returns, which directly follows its old one."""
     if len(name) < _GROWN_NAME_BYTES:
         return after(name)
-    return (int.from_bytes(name) + 1).to_bytes(len(name))  # An item can return without end.
+    return (int.from_bytes(name) + 1).to_bytes(len(name))
 
 
 def after(name: bytes) -> bytes:

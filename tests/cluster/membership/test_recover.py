@@ -8,6 +8,7 @@ from shutil import rmtree
 import pytest
 
 import kvclient
+from kvclient._transport import topology_change
 from tests.support.processes.cluster_state import members
 from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 
@@ -38,7 +39,11 @@ def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[...
         assert db.get_many(KEYS) == [b"after"] * len(KEYS)
 
 
-def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[..., Nodes]) -> None:
+def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster, monkeypatch):
+    # A request that is sent just before the deadline may get no response, which would leave the
+    # result uncertain. The client therefore sends only one.
+    monkeypatch.setattr(topology_change, "STAGGER_S", 3.0)
+    monkeypatch.setattr(topology_change, "LAST_S", 1.0)
     nodes = cluster(4, settings=NO_SUSPICION)
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
@@ -48,9 +53,7 @@ def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[.
             nodes.kill(node)
             rmtree(nodes.store(node))
         nodes.start("n3", "n4")
-        # The nodes refuse just before the deadline, so a late refusal leaves the client uncertain.
-        errors = kvclient.Unavailable, kvclient.Uncertain
-        with pytest.raises(errors, match="run `kvnode recover`"):
+        with pytest.raises(kvclient.Unavailable, match="run `kvnode recover`"):
             db.create_keyspace("carts", timeout=3)
         status, printed = nodes.run("recover", "--yes")
         assert status == 0, printed
