@@ -111,15 +111,21 @@ def _shuffled_position(item: pytest.Item) -> tuple[int, int]:
     return seeds.derive(seed, f"order of {file}"), seeds.derive(seed, f"order of {item.nodeid}")
 
 
-def pytest_collection_finish() -> None:
-    """Exclude the collected tests from garbage collection, and collect less often.
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the collected tests, and make it run less often.
 
-    Scanning thousands of long-lived test objects took a fifth of the time of small tests, and the
-    default thresholds cost a simulated cluster 3 % of its time.
+    Scanning those long-lived objects would take a third of the time to import them, and a fifth of
+    the time of small tests. The default thresholds cost a simulated cluster 3 % of its time.
     """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(50_000, 20, 100)
+        gc.enable()
 
 
 def pytest_report_header() -> str:
