@@ -1,9 +1,9 @@
 """`kvnode backup`: saves keyspaces into a new or existing backup directory.
 
-Each partition is read from r replicas while the cluster serves requests. A backup is therefore
-complete even with a node down, and contains every write that was acknowledged before it started.
-Writes made during the backup may or may not be included. With several regions, that takes a
-majority in each of them, because a `local` write may exist in only one.
+After pending hints have been delivered, each partition is read from r replicas while the cluster
+serves requests. A backup is therefore complete even with a node down, and contains every write that
+was acknowledged before it started. With several regions, that takes a majority in each of them,
+because a `local` write may exist in only one. Later writes may or may not be included.
 
 A snapshot appears only when it is complete and durable, and older ones are removed only after that.
 A keyspace that is dropped during the backup is left out, unless the user asked for it by name.
@@ -31,6 +31,7 @@ from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, is_key
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
+from kvnode.cli.repair.hint_delivery import wait_for_hints
 from kvnode.core.versions.saved import is_saved_typed
 
 _ATTEMPTS = 3
@@ -113,6 +114,7 @@ async def _read_cluster(
         if unknown := [name for name in named if name not in topology.keyspaces]:
             there = ", ".join(topology.keyspaces)
             raise CommandError(f"keyspace {unknown[0]!r} not found; available: {there}")
+        await wait_for_hints(topology, named or topology.keyspaces, arguments.timeout)
         spaces = []
         for name in named or topology.keyspaces:
             stored = client.keyspace(name).stored()
