@@ -32,6 +32,7 @@ def show(folder: BackupFolder, keyspaces: Sequence[str], *, as_json: bool) -> in
                 "cluster_id": each.cluster_id,
                 "ended": each.ended,
                 "keyspaces": {space.name: space.keys for space in each.keyspaces},
+                "may_lack_writes": each.may_lack_writes,
             }
             for each in snapshots
         ]
@@ -42,9 +43,18 @@ def show(folder: BackupFolder, keyspaces: Sequence[str], *, as_json: bool) -> in
             for each in snapshots
         ]
         terminal.table(("snapshot", "cluster", "id", "keys", "keyspaces"), rows, right="keys")
+        for each in snapshots:
+            warn_if_incomplete(each)
     for error in unreadable.values():
         print(f"kvnode: {error}", file=sys.stderr)
     return FAILED if unreadable else 0
+
+
+def warn_if_incomplete(snapshot: Snapshot) -> None:
+    """Print a warning if a snapshot may lack acknowledged writes."""
+    if snapshot.may_lack_writes:
+        why = "because it was taken before the replicas had caught up"
+        print(f"kvnode: warning: {snapshot.name} may lack writes, {why}", file=sys.stderr)
 
 
 def choose(
@@ -106,7 +116,8 @@ def choose(
 def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: bool) -> None:
     """Keep the latest snapshots of each keyspace, remove the others, and report the result.
 
-    Empty snapshots never displace this cluster's last one in which a keyspace has keys.
+    Empty snapshots never displace this cluster's last one in which a keyspace has keys. Likewise,
+    snapshots that may lack writes never displace its last complete one.
 
     Args:
         folder: The backups, open for writing.
@@ -118,16 +129,20 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
     snapshots.sort(key=lambda each: (each.name == taken.name, each.name), reverse=True)
     counted = [each for each in snapshots if all_clusters or each.cluster_id == taken.cluster_id]
     kept, obsolete = Counter[str](), set[str]()
-    with_keys = set[str]()
+    with_keys, complete = set[str](), set[str]()
     for snapshot in counted:
-        last_of = {space.name for space in snapshot.keyspaces if space.keys} - with_keys
+        filled = {space.name for space in snapshot.keyspaces if space.keys}
+        last_of = filled - (with_keys if snapshot.may_lack_writes else complete)
         if all(kept[name] >= keep for name in _names(snapshot)):
             if last_of and snapshot.cluster_id == taken.cluster_id:
-                why = f"later backups have no keys of keyspace {', '.join(sorted(last_of))}"
+                flaw = "may lack writes" if last_of & with_keys else "have no keys"
+                why = f"later backups {flaw} of keyspace {', '.join(sorted(last_of))}"
                 print(f"kept {snapshot.name}, because {why}", file=sys.stderr)
             else:
                 obsolete.add(snapshot.name)
-        with_keys |= last_of
+        with_keys |= filled
+        if not snapshot.may_lack_writes:
+            complete |= filled
         kept.update(_names(snapshot))
     needed = {name for each in snapshots if each.name not in obsolete for name in segments_of(each)}
     if not folder.remove(obsolete, None if unreadable else needed):

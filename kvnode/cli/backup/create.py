@@ -1,6 +1,6 @@
 """`kvnode backup`: saves keyspaces into a new or existing backup directory.
 
-After pending hints have been delivered, each partition is read from r replicas while the cluster
+After the replicas have caught up, each partition is read from r replicas while the cluster
 serves requests. A backup is therefore complete even with a node down, and contains every write that
 was acknowledged before it started. With several regions, that takes a majority in each of them,
 because a `local` write may exist in only one. Later writes may or may not be included.
@@ -31,7 +31,7 @@ from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, is_key
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
-from kvnode.cli.repair.hint_delivery import wait_for_hints
+from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.core.versions.saved import is_saved_typed
 
 _ATTEMPTS = 3
@@ -114,9 +114,10 @@ async def _read_cluster(
         if unknown := [name for name in named if name not in topology.keyspaces]:
             there = ", ".join(topology.keyspaces)
             raise CommandError(f"keyspace {unknown[0]!r} not found; available: {there}")
-        await wait_for_hints(topology, named or topology.keyspaces, arguments.timeout)
+        names = named or list(topology.keyspaces)
+        has_caught_up = await wait_for_replicas(topology, names, arguments.timeout)
         spaces = []
-        for name in named or topology.keyspaces:
+        for name in names:
             stored = client.keyspace(name).stored()
             settings = client.topology.keyspaces.get(name, topology.keyspaces[name])
             others = [topology.keyspaces[each] for each in topology.keyspaces if each != name]
@@ -140,6 +141,7 @@ async def _read_cluster(
             ended=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
             keyspaces=tuple(spaces),
             conflicts=tuple(writer.conflicts(lost)),
+            may_lack_writes=not has_caught_up,
         )
         return snapshot, None if named else await users.read(client)
 
@@ -280,6 +282,7 @@ def verify(folder: BackupFolder) -> int:
             problems += 1
             print(f"{name}: {error}", file=sys.stderr)
             continue
+        catalog.warn_if_incomplete(snapshot)
         problems += _count_bad(folder, snapshot, checked)
     if not names:
         raise CommandError(f"{folder.path} holds no backup")

@@ -2,6 +2,7 @@
 
     snapshots/2026-12-31T23-59-59Z.json    the keyspaces, their settings and their segments
     snapshots/2026-12-31T23-59-59Z.users   the users and their rights, if they were saved
+    snapshots/2026-12-31T23-59-59Z.stale   an empty file, if the snapshot may lack writes
     data/3f/3fa9…                          a compressed segment, named by the SHA-256 of its bytes
     lock                                   held with flock by the backup that is being taken
 
@@ -9,7 +10,7 @@ A segment is stored once, however many snapshots use it. A snapshot appears only
 segments are durable, and disappears durably before any of them is removed. A read returns what was
 written, or raises an error that names the file. Other users of the machine can read none of it.
 
-The users have a file of their own because version 0.2.0 rejects unknown fields in a snapshot.
+A snapshot has several files because earlier releases reject unknown fields in the first one.
 """
 
 from __future__ import annotations
@@ -99,6 +100,8 @@ class Snapshot:
     keyspaces: tuple[SavedKeyspace, ...] = field(default=())
     conflicts: tuple[str, ...] = ()
     """The segments that hold the conflict log, as JSON Lines."""
+    may_lack_writes: bool = False
+    """Whether replicas were read before they had caught up (kvnode.cli.repair.missed_writes)."""
 
     @property
     def keys(self) -> int:
@@ -228,6 +231,10 @@ class BackupFolder:
             _write_document(self._users_file(snapshot.name), {"users": users})
         form = TYPED_FORMAT if has_typed_keys else FORMAT
         fields = asdict(snapshot)
+        if fields.pop("may_lack_writes"):
+            write_file(self._stale_file(snapshot.name), "", mode=_FILE_MODE)
+        else:
+            remove_file(self._stale_file(snapshot.name))
         for space in fields["keyspaces"]:
             for setting, default in _V0_4_DEFAULTS.items():
                 if space[setting] == default:
@@ -251,7 +258,8 @@ class BackupFolder:
             raise CommandError(f"snapshot {name!r} not found; available: {there}")
         # Use the file's name rather than the name stored in it, because the user may have renamed
         # the file.
-        return _snapshot({**_read_document(place), "name": name})
+        fields = _read_document(place) | {"name": name}
+        return _snapshot(fields | {"may_lack_writes": self._stale_file(name).exists()})
 
     def users(self, name: str) -> list[dict[str, Any]] | None:
         """Return the users of a snapshot, or None if they were not saved. Raises CommandError if
@@ -276,6 +284,7 @@ class BackupFolder:
             for name in names:
                 remove_file(self._snapshot_file(name))
                 remove_file(self._users_file(name))
+                remove_file(self._stale_file(name))
             for place in self._data.glob("*/*"):
                 is_unused = needed is not None and place.name not in needed
                 if _DRAFT.fullmatch(place.name) or (is_unused and _NAME.fullmatch(place.name)):
@@ -287,6 +296,9 @@ class BackupFolder:
 
     def _users_file(self, name: str) -> Path:
         return self._snapshots / f"{name}.users"
+
+    def _stale_file(self, name: str) -> Path:
+        return self._snapshots / f"{name}.stale"
 
     def _place(self, name: str) -> Path:
         assert _NAME.fullmatch(name)

@@ -73,6 +73,7 @@ def restore(arguments: Arguments) -> int:
             folder, arguments.snapshot, arguments.keyspace, arguments.from_cluster
         )
         spaces = select_keyspaces(snapshot, arguments.keyspace, arguments.into)
+        catalog.warn_if_incomplete(snapshot)
         total = sum(space.keys for space, _ in spaces)
         interrupts.set_outcome(lambda: restorer.describe_progress(snapshot, total))
         try:

@@ -28,7 +28,7 @@ from kvnode.cli.exports.rows import Missing, Row
 from kvnode.cli.exports.source import VALUE_MAX
 from kvnode.cli.exports.typed_reads import member_rows, typed_keys
 from kvnode.cli.progress import Progress, progress
-from kvnode.cli.repair.hint_delivery import wait_for_hints
+from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import is_stream, writing
 
 _SEPARATORS = {"csv": ",", "tsv": "\t"}
@@ -47,7 +47,7 @@ def export(arguments: Arguments) -> int:
         ) as client,
         _written(arguments.out) as file,
     ):
-        asyncio.run(wait_for_hints(client.topology, [arguments.keyspace], arguments.timeout))
+        asyncio.run(wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout))
         kind = arguments.format or (arguments.out or "").casefold().rpartition(".")[2]
         keyspace = client.keyspace(arguments.keyspace)
         settings = client.topology.keyspaces.get(arguments.keyspace)

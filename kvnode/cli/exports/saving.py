@@ -24,7 +24,7 @@ from kvnode.cli.cluster import target
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
 from kvnode.cli.errors import FAILED, CommandError
 from kvnode.cli.progress import Progress, progress
-from kvnode.cli.repair.hint_delivery import wait_for_hints
+from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import make_folder, writing
 
 _FAILED = "failed"
@@ -87,7 +87,7 @@ async def _save_files(
         **target.region_options(arguments),
     ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
-        await wait_for_hints(client.topology, [arguments.keyspace], arguments.timeout)
+        await wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout)
         keyspace = client.keyspace(arguments.keyspace)
         saving = Saver(keyspace, os.fsencode(arguments.folder), tally, shown)
         await saving.run(arguments.prefix, jobs=arguments.jobs)
