@@ -243,6 +243,8 @@ class Host:
         self._trace("start", self.incarnation.replica.actor)
         if self.is_member:
             world.watch.steps.on_begun(self.number)
+        if begun.identity.topology.epoch > world.topology.epoch:
+            self._report_topology()  # The last process stored it, but ended before applying it.
         wire = Wire(
             begun.identity,
             world.limits,
@@ -298,13 +300,17 @@ class Host:
         if self._world.serves_redis and self.is_member and self.incarnation and not self.redis:
             self.redis = RedisFront(self, self._world)
 
+    def _report_topology(self) -> None:
+        """Have the cluster record and check the topology that this node uses."""
+        world, topology = self._world, self.identity.topology
+        before = world.epochs.get(topology.epoch - 1)
+        if before is not None and topology.epoch not in world.epochs:
+            world.votes.on_topology(before, topology)
+        world.note_topology(self.number, topology)
+
     def _on_followed(self) -> None:
         if self.identity is not None:
-            world, topology = self._world, self.identity.topology
-            before = world.epochs.get(topology.epoch - 1)
-            if before is not None and topology.epoch not in world.epochs:
-                world.votes.on_topology(before, topology)
-            world.note_topology(self.number, topology)
+            self._report_topology()
         if self.links is not None and self.identity is not None:
             self.links.follow(self.identity.topology)
             self.transport.inbound.broadcast_topology()

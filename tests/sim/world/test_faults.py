@@ -8,6 +8,7 @@ import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
+from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.ring.membership import AddNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs.planted import planted
@@ -241,6 +242,19 @@ def test_simulated_operator_restarts_a_node_that_exited_by_itself(seed: int) -> 
     assert cluster.hosts[a].incarnation is None
     cluster.run(3_000_000)
     assert cluster.hosts[a].incarnation is not None
+
+
+def test_clients_learn_a_topology_that_a_node_first_uses_after_a_restart(seed, monkeypatch):
+    cluster, (client, *_), _ = world_of(seed)
+    host, epoch = cluster.hosts[1], cluster.topology.epoch
+    stored = []
+    monkeypatch.setattr(host.identity, "_apply", stored.append)
+    cluster.change(1, b"change", CreateKeyspace("new", {}))
+    assert cluster.run(5_000_000, until=lambda: bool(stored))
+    host.kill()
+    host.start()
+    client.follow(host.identity.topology.epoch)
+    assert cluster.topology.epoch == epoch + 1
 
 
 def test_flush_times_of_a_noisy_disk_vary(seed: int) -> None:
