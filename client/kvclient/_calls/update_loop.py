@@ -41,6 +41,7 @@ from kvclient.errors import (
     Unavailable,
     Uncertain,
 )
+from kvproto import kv_pb2 as pb
 from kvproto.expiry import requested_expiry, stored_expiry
 from kvproto.mergeable import MERGE_FIRST, is_mergeable
 
@@ -212,7 +213,7 @@ def _latest_expiry(read: Operation) -> ExpiresAt | None:
     """Return the latest expiry time among the values that an explained read found, so that the
     merged value expires no earlier than any of them. Return None if the key is absent.
     """
-    times = [requested_expiry(one.expires_ms) for one in read.detail.siblings if not one.tombstone]
+    times = [requested_expiry(one.expires_ms) for one in _siblings(read) if not one.tombstone]
     return ExpiresAt(stored_expiry(max(times))) if times else None
 
 
@@ -224,13 +225,27 @@ def _has_sibling(read: Operation, write_id: bytes) -> bool:
     return any(one.write_id == write_id for one in read.detail.siblings)
 
 
+def _siblings(read: Operation) -> list[pb.Sibling]:
+    """Return the siblings that a merge must include, newest first.
+
+    A put that arrives after a newer delete, as a hint can, is stored beside the tombstone. If the
+    delete has won, merging must not bring that value back. Conflicts with an update have no winner.
+    """
+    found = () if read.detail is None else read.detail.siblings
+    newest = sorted(found, key=lambda one: (one.timestamp, one.actor, one.counter), reverse=True)
+    has_update = any(is_mergeable(one.write_id) for one in newest)
+    if newest and newest[0].tombstone and read.value is None and not has_update:
+        return newest[:1]
+    return newest
+
+
 def _sibling_values(read: Operation) -> list[bytes | None]:
     """Return the distinct sibling values, newest first. A tombstone is returned as None.
 
     Raises:
         InvalidRequest: The siblings are too large to fit in one response.
     """
-    siblings = () if read.detail is None else read.detail.siblings
+    siblings = _siblings(read)
     if len(siblings) < 2:
         return [read.value]
     if any(one.left_out for one in siblings):
@@ -239,5 +254,4 @@ def _sibling_values(read: Operation) -> list[bytes | None]:
             f"{text}: call get_record(), then put one value with that record's context to replace "
             "them all"
         )
-    newest = sorted(siblings, key=lambda one: (one.timestamp, one.actor, one.counter), reverse=True)
-    return list(dict.fromkeys(None if one.tombstone else one.value for one in newest))
+    return list(dict.fromkeys(None if one.tombstone else one.value for one in siblings))

@@ -185,3 +185,28 @@ def test_eight_clients_lose_no_change_of_20_carts_through_kills_partitions_and_c
     print(f"{resolve}: {dict(outcome.verdict.ends)}, {len(outcome.faults)} faults")
     assert outcome.is_sound, outcome.verdict.findings
     assert outcome.verdict.ends["ok"] > outcome.verdict.failed
+
+
+@pytest.mark.parametrize("keyspace", RESOLVES if is_soak() else ["siblings"])
+def test_a_put_that_is_deleted_while_it_waits_in_hints_is_not_merged_back(keyspace):
+    with Cluster(4, settings=KEYSPACES, links=False) as cluster, cluster.client(timeout=30) as db:
+        space = db.keyspace(keyspace)
+        space.put("cart", b"milk")
+        replicas = space.get_record("cart", explain=True).explain.replicas
+        first = [each.node for each in replicas[:2]]
+        second = [each for each in cluster.ids if each not in first]
+
+        cluster.kill(*first)
+        with cluster.client(timeout=30) as other:
+            other.keyspace(keyspace).put("cart", b"figs")
+        cluster.kill(*second)
+        cluster.start(*first)
+        cluster.wait_linked()
+        space.delete("cart")
+        cluster.start(*second)
+        db.wait_converged()
+
+        assert space.get("cart") is None
+        assert space.get("cart", merge=b"".join) is None
+        assert space.update("cart", lambda old: (old or b"") + b"tea", merge=b"".join) == b"tea"
+        assert space.get("cart") == b"tea"

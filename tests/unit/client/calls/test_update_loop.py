@@ -9,12 +9,12 @@ from collections.abc import Sequence
 import pytest
 
 from kvclient._calls import validation
-from kvclient._calls.update_loop import Change, Steps, put_keeping_ttl, updated
+from kvclient._calls.update_loop import Change, Steps, merged_value, put_keeping_ttl, updated
 from kvclient._routing import kinds
 from kvclient._routing.operation import GET_EXPLAIN, PUT_EXPLICIT, Operation
 from kvclient.errors import InvalidRequest, PermissionDenied, Timeout, Unavailable, Uncertain
 from kvproto import kv_pb2 as pb
-from kvproto.mergeable import MERGE_FIRST
+from kvproto.mergeable import MERGE_FIRST, mergeable_id
 
 
 class Key:
@@ -242,3 +242,22 @@ def test_a_put_that_keeps_the_ttl_writes_nothing_if_its_read_fails():
     next(steps).error = Timeout("late")
     with pytest.raises(Timeout):
         next(steps)
+
+
+@pytest.mark.parametrize(
+    ("write_id", "timestamp", "winner", "merged"),
+    [
+        pytest.param(bytes(16), 1, None, None, id="an older put that lost"),
+        pytest.param(bytes(16), 1, b"v", b"v", id="an older put that won"),
+        pytest.param(bytes(16), 3, None, b"v", id="a newer put"),
+        pytest.param(mergeable_id(bytes(16)), 1, None, b"v", id="an update"),
+    ],
+)
+def test_a_merge_leaves_out_only_a_put_that_lost_to_a_newer_delete(
+    write_id, timestamp, winner, merged
+):
+    read = Operation("d", b"k", kinds.GET)
+    value = pb.Sibling(value=b"v", timestamp=timestamp, write_id=write_id)
+    read.value = winner
+    read.detail = pb.Detail(siblings=[value, pb.Sibling(tombstone=True, timestamp=2)])
+    assert merged_value(read, union) == merged
