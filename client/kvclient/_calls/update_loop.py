@@ -43,7 +43,7 @@ from kvclient.errors import (
 )
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import requested_expiry, stored_expiry
-from kvproto.mergeable import MERGE_FIRST, is_mergeable
+from kvproto.mergeable import MERGE_FIRST, awaits_merge, is_mergeable
 
 Change: TypeAlias = Callable[[bytes | None], Value | None]
 """Maps the current value (None if absent) to the new value (None to delete the key)."""
@@ -229,11 +229,12 @@ def _siblings(read: Operation) -> list[pb.Sibling]:
     """Return the siblings that a merge must include, newest first.
 
     A put that arrives after a newer delete, as a hint can, is stored beside the tombstone. If the
-    delete has won, merging must not bring that value back. Conflicts with an update have no winner.
+    delete has won, merging must not bring that value back. If `update` wrote one of the siblings,
+    all are merged, because its changes never lose a conflict.
     """
     found = () if read.detail is None else read.detail.siblings
     newest = sorted(found, key=lambda one: (one.timestamp, one.actor, one.counter), reverse=True)
-    has_update = any(is_mergeable(one.write_id) for one in newest)
+    has_update = any(awaits_merge(one.write_id, one.tombstone, one.expires_ms) for one in newest)
     if newest and newest[0].tombstone and read.value is None and not has_update:
         return newest[:1]
     return newest

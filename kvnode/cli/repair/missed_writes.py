@@ -6,12 +6,13 @@ acknowledge. The wait closes that gap in two steps.
 1. The running fallback nodes deliver their hints. Hints for a replica that is down are not awaited,
    because the scan cannot read that replica.
 2. A node that is down may have further hints. If fewer than w nodes are down, a running replica now
-   has each of those writes too, so it suffices that the running replicas are equal once.
+   has each of those writes too, so anti-entropy can copy them to the other running replicas.
 
 Invariants:
 - The awaited work never grows, and a step ends when it stops shrinking. Neither a sick node nor
   continuing writes can therefore prevent a backup.
 - If a step ends early, a warning names the work that remains.
+- If w or more nodes do not respond, a warning names them, because only they may have some writes.
 """
 
 from __future__ import annotations
@@ -45,9 +46,10 @@ async def wait_for_replicas(
         timeout_s: The value of --timeout, which limits the wait if the user has passed it.
 
     Returns:
-        False if the wait ended early, with a warning.
+        False if a scan may still miss writes. A warning has then been printed.
     """
-    if not any(each.is_sloppy for name, each in topology.keyspaces.items() if name in keyspaces):
+    scanned = (each for name, each in topology.keyspaces.items() if name in keyspaces)
+    if not (sloppy := [each for each in scanned if each.is_sloppy]):
         return True
     deadline = math.inf if isinstance(timeout_s, DefaultTimeout) else time.monotonic() + timeout_s
     report, show_progress = await _fetch_report(topology, starts_repairs=False), Lines()
@@ -55,18 +57,26 @@ async def wait_for_replicas(
         awaited, stalled_at = select_work(report), time.monotonic() + target.OUTAGE_S
         while not awaited.is_reached:
             if time.monotonic() >= min(stalled_at, deadline):
-                print(
-                    f"kvnode: warning: acknowledged writes may be left out, because {awaited}. "
-                    "Repeat this command once `kvnode wait-converged` succeeds",
-                    file=sys.stderr,
-                )
+                _warn(awaited)
                 return False
             show_progress(awaited)
             await asyncio.sleep(_POLL_S)
             report = await _fetch_report(topology, starts_repairs=True)
             if (remaining := _remaining(awaited, report)) != awaited:
                 awaited, stalled_at = remaining, time.monotonic() + target.OUTAGE_S
+    with_fallbacks = (each for each in sloppy if each.n < len(topology.members))
+    if any(len(report.silent) >= each.w for each in with_fallbacks):
+        _warn(Convergence(silent=report.silent))
+        return False
     return True
+
+
+def _warn(cause: Convergence) -> None:
+    print(
+        f"kvnode: warning: acknowledged writes may be left out: {cause}. "
+        "Repeat this command once `kvnode wait-converged` succeeds",
+        file=sys.stderr,
+    )
 
 
 def _deliverable_hints(report: Convergence) -> Convergence:

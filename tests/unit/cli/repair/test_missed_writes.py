@@ -18,7 +18,7 @@ TOPOLOGY = SimpleNamespace(
     members=[SimpleNamespace(id=f"n{at}", address=f"n{at}", number=at) for at in range(1, 6)],
     walks=[(1, 2, 3, 4, 5)],
     keyspaces={
-        name: SimpleNamespace(n=3, is_sloppy=name == "sloppy") for name in ("sloppy", "strict")
+        name: SimpleNamespace(n=3, w=2, is_sloppy=name == "sloppy") for name in ("sloppy", "strict")
     },
 )
 DOWN, DIFFERS = "down", "differs"
@@ -104,3 +104,10 @@ def test_a_difference_that_is_not_being_repaired_ends_the_wait_with_a_warning(wa
     seconds, warning = wait({"n5": DOWN, "n1": DIFFERS}, {"n5": DOWN, "n1": later})
     assert seconds == 6
     assert "n1 | n2, n3" in warning
+
+
+@pytest.mark.parametrize("nodes", [("n4", "n5"), ("n1", "n2", "n3", "n4", "n5")])
+def test_a_write_quorum_that_does_not_respond_causes_a_warning(wait, nodes):
+    seconds, warning = wait(dict.fromkeys(nodes, DOWN))
+    assert seconds == 1
+    assert nodes[0] in warning
