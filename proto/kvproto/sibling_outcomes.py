@@ -30,7 +30,7 @@ class Contender(NamedTuple):
     """The facts about a sibling that determine its outcome."""
 
     value: object
-    """Compares equal for siblings with the same value, and for all that are deleted or expired."""
+    """Compares equal for siblings with the same value. It is None if deleted or expired."""
     timestamp: int
     is_returned: bool
     is_mergeable: bool
@@ -41,10 +41,11 @@ def outcomes(siblings: Sequence[Contender], resolve: str) -> list[Outcome]:
     """Return the outcome of each sibling, under a keyspace's setting `resolve`."""
     if all(one.value == siblings[0].value for one in siblings):
         return [Outcome.EQUAL] * len(siblings)
-    if resolve == "siblings" or any(one.is_mergeable for one in siblings):
+    winning = [one.value for one in siblings if one.is_returned]
+    is_absent = winning == [None]
+    if (resolve == "siblings" and not is_absent) or any(one.is_mergeable for one in siblings):
         return [Outcome.AWAITS_MERGE] * len(siblings)
     newest = max(one.timestamp for one in siblings)
-    winning = [one.value for one in siblings if one.is_returned]
 
     def outcome(one: Contender) -> Outcome:
         if one.value in winning:

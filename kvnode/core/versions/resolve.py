@@ -106,6 +106,18 @@ def awaits_merge(record: Record, now_ms: int) -> bool:
     )
 
 
+def is_left_to_clients(record: Record, resolve: Resolve, now_ms: int) -> bool:
+    """Return whether only a client may resolve the record's conflict, by merging its siblings.
+
+    Even with `resolve = "siblings"`, there is nothing to merge once a plain delete, or a plain put
+    that has expired, hides all values. Reads find the key absent, so no client would remove them.
+    The record must have a conflict (`is_conflict`).
+    """
+    if awaits_merge(record, now_ms):
+        return True
+    return resolve is Resolve.SIBLINGS and not _leader(record, now_ms).is_absence(now_ms)
+
+
 def decide(
     record: Record, *, owners: Sequence[int], unanswered: int, now_ms: int, resolve: Resolve
 ) -> Decision:
@@ -127,9 +139,12 @@ def decide(
     match resolve:
         case Resolve.NEWEST:
             return Decision(newest, Confidence.NEWEST, "concurrent versions: the newest by HLC")
-        case Resolve.SIBLINGS:
+        case Resolve.SIBLINGS if is_left_to_clients(record, resolve, now_ms):
             winner = _leader(record, now_ms)
             return Decision(winner, Confidence.SIBLINGS, "concurrent versions: left to the client")
+        case Resolve.SIBLINGS:
+            winner = _leader(record, now_ms)
+            return Decision(winner, Confidence.NEWEST, "a newer delete or expiry hides all values")
         case Resolve.MAJORITY:
             return _majority(record, owners, unanswered, now_ms)
     assert_never(resolve)
@@ -162,7 +177,7 @@ def settle(
         now_ms: The cluster time.
         resolve: The keyspace's conflict resolution rule.
     """
-    if resolve is Resolve.SIBLINGS or awaits_merge(record, now_ms):
+    if not is_conflict(record, now_ms) or is_left_to_clients(record, resolve, now_ms):
         return None
     decision, losers = _decide_losers(record, owners, now_ms, resolve)
     if not losers or decision.winner is None:

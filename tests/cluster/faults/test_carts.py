@@ -208,5 +208,7 @@ def test_a_put_that_is_deleted_while_it_waits_in_hints_is_not_merged_back(keyspa
 
         assert space.get("cart") is None
         assert space.get("cart", merge=b"".join) is None
+        assert space.get_latest("cart") is None
+        assert ([*space.keys()], [*space.items()], space.count()) == ([], [], 0)
         assert space.update("cart", lambda old: (old or b"") + b"tea", merge=b"".join) == b"tea"
         assert space.get("cart") == b"tea"

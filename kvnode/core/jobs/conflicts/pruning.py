@@ -43,7 +43,7 @@ from kvnode.core.tasks.runner import Runner
 from kvnode.core.tasks.service import Service
 from kvnode.core.versions.dvvset import Dot, Record, find
 from kvnode.core.versions.record import decode
-from kvnode.core.versions.resolve import awaits_merge, rule_for
+from kvnode.core.versions.resolve import awaits_merge, rule_for, settle
 
 _SEED = 0x736C6F67  # The hash seed: "slog" in ASCII.
 
@@ -137,10 +137,19 @@ class Pruner(Service):
         if not held or digest(held) != fence.digest:
             return None
         record = decode(key, held)
-        if awaits_merge(record, self._replica.wall_ms):
-            return None
-        are_held = losers and all(find(record, dot) is not None for dot in losers)
-        return record if are_held and len({*losers}) == len(losers) else None
+        are_removable = losers and self._removable(key, record).issuperset(losers)
+        return record if are_removable and len({*losers}) == len(losers) else None
+
+    def _removable(self, key: StorageKey, record: Record) -> set[Dot]:
+        """Return the siblings that may lose, given this node's settings for the keyspace."""
+        keyspace, now_ms = self._replica.topology.stored(keyspace_of(key)), self._replica.wall_ms
+        if keyspace is None or awaits_merge(record, now_ms):
+            return set()
+        if rule_for(keyspace, key) is not Resolve.SIBLINGS:
+            return {version.dot for version in record.versions}
+        # The keyspace may have been switched to keeping siblings after the requester decided.
+        verdict = settle(record, owners=(), now_ms=now_ms, resolve=Resolve.SIBLINGS)
+        return set(verdict.losers if verdict else ())
 
     def _held(self, key: StorageKey, epoch: int) -> bytes | None:
         """Return a key's encoded record, or b"" if the key is absent.
@@ -158,8 +167,6 @@ class Pruner(Service):
         self._rows.follow(topology)
         if not self._rows.since(partition) <= epoch <= topology.epoch:
             return None  # The key's owners may have been different in the requester's epoch.
-        if rule_for(keyspace, key) is Resolve.SIBLINGS:
-            return None  # The keyspace was switched to keeping siblings after the requester began.
         is_owner = replica.number in topology.current_replicas(partition, keyspace.n)
         if not is_owner or not replica.proofs.is_proven(partition):
             return None

@@ -27,13 +27,14 @@ from kvnode.core.messages.background import (
     StateResponse,
 )
 from kvnode.core.messages.events import Instant, NodeNumber, ReplicaWrite, WriteKind
+from kvnode.core.ring.topology import Resolve
 from kvnode.core.tasks.runner import Runner
 from kvnode.core.tasks.steps import Ask, Responses, Steps
 from kvnode.core.versions.dvvset import EMPTY, Record, clashes
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode
 from kvnode.core.versions.record_size import fits
-from kvnode.core.versions.resolve import SettlementDecision, awaits_merge, is_conflict
+from kvnode.core.versions.resolve import SettlementDecision, is_conflict, is_left_to_clients
 
 _TIMEOUT_US = 10_000_000
 
@@ -71,14 +72,18 @@ class Settlement:
         """This node's encoded record and its hash, once `compare` has read it."""
         self._states: dict[NodeNumber, StateResponse] = {}
 
-    def compare(self) -> Steps[bool]:
+    def compare(self, resolve: Resolve) -> Steps[bool]:
         """Return whether all owners hold the same conflict. Repair them if they differ."""
         if not (yield from self._collect([self._here])):
             return False
         self.record = self._states[self._here].record
         self.digest, held = digest(self.record), self._decoded(self.record)
         now_ms = self._runner.tick.wall_ms
-        if held is None or not is_conflict(held, now_ms) or awaits_merge(held, now_ms):
+        if (
+            held is None
+            or not is_conflict(held, now_ms)
+            or is_left_to_clients(held, resolve, now_ms)
+        ):
             return False
         others = [node for node in self.owners if node != self._here]
         if not (yield from self._collect(others)):

@@ -47,7 +47,7 @@ from kvnode.core.keys import (
 from kvnode.core.messages.events import Instant, NodeNumber
 from kvnode.core.replica.conflict_log import end_before
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.runner import Runner, TaskGroup
@@ -183,9 +183,7 @@ class Settler(Service):
         examine the conflict now.
         """
         keyspace, owners = self._place(key)
-        if keyspace is None or rule_for(keyspace, key) is Resolve.SIBLINGS:
-            return False
-        if not self._is_settler(owners):
+        if keyspace is None or not self._is_settler(owners):
             return False
         agreed = self._agreed.get(key)
         if not all(map(self._is_healthy, owners)):
@@ -229,12 +227,13 @@ class Settler(Service):
 
     def _settle(self, key: StorageKey) -> Steps[None]:
         """Remove a key's losing siblings if all owners have agreed for `settle_after_ms`."""
-        if not self._is_due(key):  # The key may have waited for its attempt since the scan.
+        replica, (keyspace, owners) = self._replica, self._place(key)
+        if keyspace is None or not self._is_due(key):  # The key may have waited since the scan.
             return
-        replica, (_, owners) = self._replica, self._place(key)
         epoch = replica.topology.epoch
         attempt = Settlement(self.runner, key, owners, here=replica.number, epoch=epoch)
-        if not (yield from attempt.compare()) or (keyspace := self._place(key)[0]) is None:
+        is_agreed = yield from attempt.compare(rule_for(keyspace, key))
+        if not is_agreed or (keyspace := self._place(key)[0]) is None:
             return
         record, rule = decode(key, attempt.record), rule_for(keyspace, key)
         verdict = settle(record, owners=owners, now_ms=self.tick.wall_ms, resolve=rule)

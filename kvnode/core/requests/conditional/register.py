@@ -30,7 +30,7 @@ from kvnode.core.versions.paxos_note import (
 )
 from kvnode.core.versions.receipts import latest_request
 from kvnode.core.versions.record import make_version
-from kvnode.core.versions.resolve import decide, is_conflict
+from kvnode.core.versions.resolve import Confidence, decide
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import (
     type_of,
@@ -153,14 +153,14 @@ def _among_siblings(record: Record, resolve: Resolve, now_ms: int) -> Version:
     if proposal is not None and not plain:
         return proposal
     rivals = assemble(record.context, plain, record.votes)
-    if resolve is Resolve.SIBLINGS and is_conflict(rivals, now_ms):
+    decision = decide(rivals, owners=(), unanswered=0, now_ms=now_ms, resolve=resolve)
+    if decision.confidence is Confidence.SIBLINGS:
         raise InvalidWrite(
             f"the key has {len(plain)} concurrent values (siblings): merge them with a plain put "
             "before a conditional call"
         )
-    winner = decide(rivals, owners=(), unanswered=0, now_ms=now_ms, resolve=resolve).winner
-    assert winner is not None
-    return winner
+    assert decision.winner is not None
+    return decision.winner
 
 
 def register_of(record: Record, current: Version | None, reaped: int, site: Site) -> Register:

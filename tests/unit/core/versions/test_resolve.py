@@ -241,8 +241,11 @@ def test_with_resolve_siblings_only_a_plain_delete_or_expiry_hides_an_older_valu
         (record(value, deleted, expired, newer), newer),
     ):
         decision = judge(state, resolve=Resolve.SIBLINGS)
-        assert decision.confidence is Confidence.SIBLINGS
+        is_absent = winner in (deleted, expired)
+        assert decision.confidence is (Confidence.NEWEST if is_absent else Confidence.SIBLINGS)
         assert decision.winner == winner
+        verdict = settle(state, owners=(), now_ms=WALL_MS, resolve=Resolve.SIBLINGS)
+        assert (verdict and verdict.losers) == ((value.dot,) if is_absent else None)
 
 
 @pytest.mark.parametrize("resolve", list(Resolve))

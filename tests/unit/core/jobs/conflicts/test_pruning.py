@@ -123,9 +123,17 @@ def test_replica_refuses_to_settle_a_keyspace_that_keeps_siblings() -> None:
     owned = Owned()
     kept = replace(DEFAULT, resolve=Resolve.SIBLINGS)
     owned.owner.replica.follow(topology(keyspaces=[kept]))
-    assert not owned.state().is_known
     assert not owned.log()
     assert not owned.prune()
+
+
+def test_in_a_keyspace_that_keeps_siblings_a_newer_delete_can_win_but_not_lose() -> None:
+    owned = Owned()
+    owned.owner.replica.follow(topology(keyspaces=[replace(DEFAULT, resolve=Resolve.SIBLINGS)]))
+    merge_into(owned.owner, record(tombstone("d1", ms=3)))
+    owned.fence = owned.fence._replace(digest=digest(owned.state().record))
+    assert not owned.prune(losers=dots("b1", "c1", "d1"))
+    assert owned.prune(losers=dots("a1", "b1", "c1"))
 
 
 def test_logging_losers_stores_their_values_and_leaves_the_record_unchanged() -> None:

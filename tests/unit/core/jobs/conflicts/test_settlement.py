@@ -18,6 +18,7 @@ from kvnode.core.messages.background import (
     StateResponse,
 )
 from kvnode.core.messages.events import ReplicaWrite, ReplicaWriteReply, Status, WriteKind
+from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import decode, encode
 from kvnode.core.versions.resolve import SettlementDecision
@@ -39,7 +40,7 @@ class Talk:
     def __init__(self, state: Record = BOTH) -> None:
         self.rig, self.state, self.number = TaskRig(), state, 0
         self.one = Settlement(self.rig.runner, KEY, OWNERS, here=1, epoch=4)
-        self.rig.start(self.one.compare())
+        self.rig.start(self.one.compare(Resolve.MAJORITY))
         assert self.take() == [(1, StateRequest(7, KEY, 4, b""))]
 
     def take(self) -> list[tuple[int, Any]]:

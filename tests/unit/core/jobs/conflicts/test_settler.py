@@ -218,13 +218,20 @@ def keys_of_the_settler(cluster: Cluster) -> list[StorageKey]:
 # ---- conflicts that are not settled --------------------------------------------------------------
 
 
-def test_keyspace_that_keeps_siblings_is_never_checked_or_settled() -> None:
+def test_keyspace_that_keeps_siblings_is_settled_only_once_a_plain_delete_hides_them() -> None:
     cluster = settling_cluster()
     key = encode_key("siblings", b"k")
     merge(cluster, record(version("a1", key=key), version("b1", key=key)), key=key)
     cluster.advance(A_WHILE_S)
-    assert cluster.sent == []
+    assert all(each.sender == each.receiver for each in cluster.sent)
     assert cluster[FIRST].replica.conflicts.open == 1
+
+    deleted = tombstone("c1", key=key, ms=5)
+    merge(cluster, record(deleted), key=key)
+    cluster.advance(A_WHILE_S)
+    for host in cluster.hosts.values():
+        assert host.record(key).versions == (deleted,)
+        assert [entry.loser.versions[0].value for entry in host.conflict_log()] == [b"a1", b"b1"]
 
 
 def test_siblings_with_equal_values_are_not_a_conflict() -> None:
