@@ -146,6 +146,14 @@ def test_a_winner_is_named_only_if_the_other_siblings_lose(run, resolve, second,
     assert in_browser["awaits_merge"] is ("awaits merge" in expected)
 
 
+def test_siblings_that_a_delete_hides_do_not_await_a_merge():
+    found = conflict("x", b"a", 1, 2)
+    found.siblings[0].tombstone = True
+    in_browser = conflict_row(found, "siblings")
+    assert in_browser["losers"]
+    assert not in_browser["awaits_merge"]
+
+
 def test_the_totals_cover_only_what_was_fetched(run, on_terminal):
     with FakeNode(conflicts=[settled(b"%d" % key, 8) for key in range(5)]) as node:
         node.topology = topology(node.address)
