@@ -67,7 +67,7 @@ class Availability(Enum):
     ALL_PARTITIONS = "Needs r replicas of every partition."
     MEMBERS = "Needs a majority of the cluster's nodes."
     REACHABLE = "Reaches only the nodes on its own side."
-    AS_QUEUED = "As each of the queued commands."
+    AS_QUEUED = "As each of the queued commands. Those that have run are not rolled back."
 
 
 class Allowed(Flag):
