@@ -18,6 +18,7 @@ from tests.support.processes import lowered_node
 from tests.support.processes.buggy_node import BAD_REPAIR, INVALID_SCAN, PROGRAM, bugs_of
 from tests.support.processes.nodes import finished, until
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -169,7 +170,7 @@ def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("bug", [INVALID_SCAN, BAD_REPAIR])
+@pytest.mark.parametrize("bug", long_except([INVALID_SCAN, BAD_REPAIR], BAD_REPAIR))
 def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(short_pauses, nodes, bug):
     missed = {f"missed{number}": b"x" for number in range(50)}
     nodes.kill("n3")

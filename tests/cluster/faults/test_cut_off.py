@@ -23,6 +23,7 @@ from tests.support.clients.wire import Refusal, call
 from tests.support.measurements import report_measurements
 from tests.support.processes.cluster_state import wait_noticed
 from tests.support.scale import lasting, scaled, soak_bound
+from tests.support.tiers import long_except
 from tests.support.workloads.trials import changes, most_in_a_minute, run_trial
 
 pytestmark = pytest.mark.slow
@@ -56,7 +57,7 @@ def five(_five: Cluster) -> Cluster:
 
 @pytest.mark.parametrize(
     "shape",
-    [x if x in ("halves", "bridge") else pytest.param(x, marks=pytest.mark.long) for x in SHAPES],
+    long_except(SHAPES, "halves", "bridge"),
 )
 def test_network_partition_fails_only_writes_without_a_quorum_and_then_converges(
     five: Cluster, shape: str

@@ -14,6 +14,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from kvproto import kv_pb2 as pb
 from kvproto.kv_pb2_grpc import KVStub
 from tests.support.processes.nodes import NO_SUSPICION, until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +22,7 @@ SIZES = (10, 10, 900_000, 900_000)
 """The value size of each caller. The large ones exceed gRPC's windows and its retry buffer."""
 
 
-@pytest.mark.parametrize("policy", ["pick_first", "round_robin"])
+@pytest.mark.parametrize("policy", long_except(["pick_first", "round_robin"], "round_robin"))
 def test_a_rolling_restart_fails_no_call(cluster, policy):
     nodes = cluster(settings=NO_SUSPICION + "drain_ms = 60000\n")
     target = "ipv4:" + ",".join(nodes.node(name).address for name in nodes.ids)

@@ -256,6 +256,7 @@ def of_every_node(query, expression: str) -> list[dict]:
     return until(lambda: found if len(found := query(expression)) == 3 else [], what=expression)
 
 
+@pytest.mark.long
 def test_prometheus_scrapes_secured_nodes_with_the_configuration_of_the_manual(query):
     up = of_every_node(query, 'kvnode_up{job="kvnode"} == 1')
     assert len({each["metric"]["instance"] for each in up}) == 3

@@ -64,6 +64,7 @@ def test_the_clients_of_the_security_guide_log_in(operator, monkeypatch):
     assert values == [DATA["user:2"]] * 2
 
 
+@pytest.mark.long
 def test_a_backup_is_rehearsed_and_undoes_a_mistaken_delete(operator):
     page = blocks("operate/backup.md")
     operator.run(page.pop("Backup and disaster recovery"), flags=REMOTE)
@@ -87,6 +88,7 @@ def test_a_backup_is_rehearsed_and_undoes_a_mistaken_delete(operator):
     assert page == {}
 
 
+@pytest.mark.long
 def test_a_keyspace_that_is_beyond_repair_is_restored(operator):
     operator.run("kvnode keyspace create broken\nkvnode put k good --keyspace broken", flags=REMOTE)
     script = """kvnode backup repairs

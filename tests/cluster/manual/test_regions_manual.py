@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 PAGE = "operate/regions.md"
 
 
+@pytest.mark.long
 def test_a_region_is_cut_off_returns_is_lost_and_is_replaced(tmp_path):
     def run(*words, status=0):
         ended = subprocess.run(

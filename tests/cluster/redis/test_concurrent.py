@@ -19,6 +19,7 @@ from tests.differential.wire import Connection, Reply, redis_server
 from tests.support.measurements import report_measurements
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 needs_redis = pytest.mark.skipif(
     shutil.which("redis-server") is None,
@@ -29,7 +30,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600), needs_redis]
 
 @pytest.mark.parametrize(
     "scenario",
-    [x if x in ("three", "dead") else pytest.param(x, marks=pytest.mark.long) for x in SCENARIOS],
+    long_except(SCENARIOS, "dead"),
 )
 def test_concurrent_commands_get_results_that_redis_could_give(scenario, tmp_path):
     """The scenarios play consecutive parts of one sequence, so together they meet every subject."""

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.clients.resp import RespClient
+from tests.support.tiers import long_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -34,7 +35,7 @@ def by_transaction(client, key):
     return client.pipeline(["MULTI", f"LRANGE {key} 0 -1", f"DEL {key}", "EXEC"])[-1][0]
 
 
-@pytest.mark.parametrize("drain", [by_script, by_transaction])
+@pytest.mark.parametrize("drain", long_except([by_script, by_transaction], by_transaction))
 def test_reading_and_deleting_a_list_takes_each_pushed_item_once(clients, threads, drain):
     key, items = drain.__name__, [b"%03d" % each for each in range(150)]
 

@@ -16,6 +16,7 @@ from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import NO_SUSPICION, until, wait_for_topology
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -135,7 +136,7 @@ def test_commands_that_outgrow_the_memory_finish(cluster):
 
 @pytest.mark.parametrize(
     ("names", "is_isolated"),
-    [("n1 n2 n3", True), pytest.param("n1 n2 n3", False, marks=pytest.mark.long), ("n1 n2", False)],
+    long_except([("n1 n2 n3", True), ("n1 n2 n3", False), ("n1 n2", False)], ("n1 n2 n3", True)),
 )
 def test_hashes_are_evicted_whole(survivors, names, is_isolated):
     settings = {"max_bytes": 40_000 * SCALE, "evict": "lru", "isolate_commands": is_isolated}

@@ -13,6 +13,7 @@ from tests.sim.workloads import operations as workloads
 from tests.sim.workloads.generate import generate
 from tests.sim.workloads.operations import Workloads
 from tests.sim.workloads.plan import Operation
+from tests.support.tiers import long_except
 
 TOGETHER = 5
 
@@ -47,7 +48,7 @@ def test_batched_puts_lose_no_acknowledged_write(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [2, 4])
+@pytest.mark.parametrize("number", long_except([2, 4], 4))
 def test_batched_reads_see_all_acknowledged_writes(number: int) -> None:
     plan = generate(number)
     plan = dataclasses.replace(plan, knobs=plan.knobs | {"world digests": 1})

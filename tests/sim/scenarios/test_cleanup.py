@@ -23,10 +23,11 @@ from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(scaled(2, soak=100)))
+@pytest.mark.parametrize("number", long_except(range(scaled(2, soak=100)), 0))
 def test_random_plan_of_counter_cleanup_breaks_no_invariant(number):
     seed = CLEANUP_SEEDS + derive(run_seed(), "cleanup plans") % (1 << 32) + number
     violation = run(generate(seed)).violation

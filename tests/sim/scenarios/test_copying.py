@@ -13,6 +13,7 @@ from tests.sim.checks.healing import end_well
 from tests.sim.world import cluster as world
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +21,7 @@ S = 1_000_000
 KEYS = [b"%d" % number for number in range(240)]
 
 
-@pytest.mark.parametrize("slice_", [512, 16])
+@pytest.mark.parametrize("slice_", long_except([512, 16], 16))
 def test_wiped_node_is_refilled_by_streaming_while_clients_write(
     seed: int, slice_: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

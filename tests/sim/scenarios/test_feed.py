@@ -20,6 +20,7 @@ from tests.sim.scenarios.feed_stage import KEY, SINGLE, STRICT, FeedStage
 from tests.sim.workloads.generate import FEED_SEEDS, generate
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +31,7 @@ def check_without_expiry(stage):
     assert not stage.world.watch.excuses.used
 
 
-@pytest.mark.parametrize("number", range(scaled(2, soak=100)))
+@pytest.mark.parametrize("number", long_except(range(scaled(2, soak=100)), 1))
 def test_random_plan_with_consumers_breaks_no_invariant(number):
     seed = FEED_SEEDS + derive(run_seed(), "feed plans") % (1 << 32) + number
     verdict = run(generate(seed))

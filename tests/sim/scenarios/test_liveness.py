@@ -14,6 +14,7 @@ from tests.sim.scenarios.clusters import KEY, MS, NAME, S, idle_cluster_of, peer
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 MINUTE_US = 60 * S
 
@@ -140,7 +141,7 @@ def test_one_way_cut_under_load_marks_the_peer_down_once_and_fails_no_write(seed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("drops", [0.05, 0.2])
+@pytest.mark.parametrize("drops", long_except([0.05, 0.2], 0.2))
 def test_lossy_links_change_a_peer_state_at_most_three_times_a_minute(
     rng: random.Random, drops: float
 ) -> None:

@@ -17,6 +17,7 @@ from tests.sim.workloads.feed_workloads import FeedWorkloads
 from tests.sim.workloads.generate import REGION_SEEDS, generate
 from tests.sim.workloads.latch_workload import LatchWorkload
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 from tests.unit.core.builders import record, version
 
 pytestmark = pytest.mark.slow
@@ -25,7 +26,7 @@ DAY_MS = 86_400_000
 COUNTER = b"#c0"
 
 
-@pytest.mark.parametrize("number", range(scaled(2, soak=200)))
+@pytest.mark.parametrize("number", long_except(range(scaled(2, soak=200)), 1))
 def test_plan_with_regions_breaks_no_invariant(number):
     violation = run(generate(REGION_SEEDS + number)).violation
     assert violation is None, f"{violation.invariant}: {violation.message}"

@@ -52,6 +52,7 @@ from tests.sim.scenarios.clusters import (
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 A_WHILE_US = 60_000_000
 NEWEST = Keyspace(name="default", sloppy=False, resolve=Resolve.NEWEST)
@@ -333,7 +334,7 @@ def full_answer(cluster: Cluster) -> tuple[bytes | None] | None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settlers", ["one settler", "all settle"])
+@pytest.mark.parametrize("settlers", long_except(["one settler", "all settle"], "all settle"))
 def test_conflict_resolution_changes_no_read_result_in_random_histories(
     rng: random.Random, settlers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

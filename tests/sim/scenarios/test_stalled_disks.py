@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvnode.core.membership.liveness.peer import PeerState
 from tests.sim.checks.checker import OK
 from tests.sim.checks.healing import end_well
@@ -28,6 +30,7 @@ def test_peers_consider_a_node_down_until_its_sync_ends(seed):
     end_well(cluster, [("default", KEY)])
 
 
+@pytest.mark.slow
 def test_a_cluster_whose_disks_are_all_slow_keeps_serving(seed):
     cluster = idle_cluster_of(seed, sloppy=False)
     for host in cluster.hosts.values():

@@ -20,6 +20,7 @@ from tests.sim.scenarios.typed_stage import CLEANUP_S, KEY, TypedStage, is_membe
 from tests.sim.workloads.generate import TYPED_SEEDS, generate
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def stage():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(scaled(2, soak=100)))
+@pytest.mark.parametrize("number", long_except(range(scaled(2, soak=100)), 1))
 def test_random_plan_of_typed_keys_breaks_no_invariant(number):
     seed = TYPED_SEEDS + derive(run_seed(), "typed plans") % (1 << 32) + number
     violation = run(generate(seed)).violation

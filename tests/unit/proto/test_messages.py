@@ -42,6 +42,7 @@ def test_partially_received_message_is_detected(cut: int) -> None:
     assert not received.is_between
 
 
+@pytest.mark.slow
 def test_message_received_in_single_bytes_uses_memory_proportional_to_its_length() -> None:
     data, received = said(bytes(_SIZE)), Messages()
     tracemalloc.start()

@@ -151,6 +151,7 @@ def test_space_of_overwritten_large_records_is_reclaimed(store: RocksStore, path
     wait_until(lambda: _large_bytes(path) < 3 * 65 * BLOB_BYTES)
 
 
+@pytest.mark.slow
 def test_blob_files_are_not_rewritten_while_they_have_no_garbage(
     store: RocksStore, path: Path
 ) -> None:

@@ -32,6 +32,7 @@ def test_each_log_gets_its_share_of_a_small_disk_or_its_configured_limit_if_that
     assert sizes(IN_MEMORY, 1 << 40) == sizes(Limits(), STORE_BYTES)
 
 
+@pytest.mark.slow
 def test_the_journal_stays_within_its_share_between_two_checks_and_is_trimmed_when_full():
     plain = builders.topology(3)
     keyspace = replace(plain.keyspaces[0], name="default", feed_s=3_600)

@@ -225,6 +225,7 @@ async def pop_and_give_back(site, count=b"1"):
     await at_home(site, procedures.list_give_back, b"k", *held)
 
 
+@pytest.mark.slow
 @pytest.mark.site(pop_in_doubt_ms=HOUR_MS)
 async def test_an_item_keeps_its_place_however_often_it_is_requeued(site, monkeypatch):
     monkeypatch.setattr(list_entries, "_GROWN_NAME_BYTES", 32)

@@ -5,6 +5,8 @@ The keyspace has one replica, so no other journal has the entries of the member 
 
 from dataclasses import replace
 
+import pytest
+
 from kvnode.core.base.batch import Family
 from kvnode.core.jobs.journal import handoff
 from kvnode.core.keys import head_of
@@ -70,6 +72,7 @@ def copies(cluster):
     return found
 
 
+@pytest.mark.slow
 def test_a_stopped_consumer_gets_the_changes_of_a_member_whose_heirs_have_left_as_well():
     cluster = start()
     consumer = Consumer(cluster)

@@ -52,6 +52,7 @@ def leftovers(cluster, absent):
     return sum(len(cluster[number].stored(each)) for number in present for each in families)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [3, 5])
 @pytest.mark.parametrize("is_conditional", [False, True])
 def test_tombstones_traces_and_hints_go_while_a_replica_is_away(members, is_conditional):

@@ -362,6 +362,7 @@ def test_goodput_collapses_under_overload_without_admission_control(monkeypatch)
     assert machine.useful < 0.3 * per_s * seconds
 
 
+@pytest.mark.slow
 def test_under_overload_a_light_client_is_served_alongside_a_greedy_one() -> None:
     per_s = 1_000
     gate = Admission(running=128, waiting=16_384, target_ms=500)
