@@ -56,6 +56,8 @@ TIERS = {
     "--all": (),
 }
 """The options of `dev.py test`, each with the pytest arguments that select its tests."""
+COMPILE_TESTS = ("bytecode", *PYTEST, "--collect-only", "-qqq", *TIERS["--quick"])
+"""Caches the tests' bytecode in a fresh clone, on a core that is idle while mypy runs."""
 
 
 def fits() -> bool:
@@ -198,7 +200,10 @@ def test(args: list[str]) -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     tier, *rest = args or ["--quick"]
     if tier not in ("--slow", "--long"):
-        check([])
+        with ThreadPoolExecutor(1) as pool:
+            if not (ROOT / "tests/__pycache__").exists():
+                pool.submit(run_check, COMPILE_TESTS)  # The test run reports any error.
+            check([])
     become(*PYTEST, *((*PARALLEL, *TIERS[tier], *rest) if tier in TIERS else args))
 
 

@@ -128,7 +128,7 @@ def test_a_tool_that_fails_stops_the_run_with_its_status(capfd: pytest.CaptureFi
 def ran(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
     """Record the commands that dev.py would run, instead of running them."""
     words: list[tuple[str, ...]] = []
-    for name in ("setup", "check", "become"):
+    for name in ("setup", "check", "run_check", "become"):
         monkeypatch.setattr(dev, name, lambda *more: words.append(more))
     monkeypatch.chdir(ROOT)  # dev.py changes the directory; this restores it afterwards.
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # dev.py removes this variable.
