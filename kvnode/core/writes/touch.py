@@ -18,6 +18,14 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.paxos_note import without_paxos_note
 from kvnode.core.versions.record import make_version
+from kvnode.core.versions.resolve import (
+    Confidence,
+    awaits_merge,
+    counted_votes,
+    decide,
+    is_conflict,
+    rule_for,
+)
 from kvnode.core.versions.touch_note import (
     TouchNote,
     is_touched,
@@ -48,10 +56,10 @@ class Touch(Operation):
     def outcome_without_write(
         self, write: ClientWrite, remote: Record, now_ms: int
     ) -> WriteOutcome | None:
-        """Return "no such key" if the record read from the replicas has no live value, else
-        None.
-        """
-        return NO_SUCH_KEY if is_absence(remote, self._time_ms(write, remote, now_ms)) else None
+        """Return "no such key" if a get finds no value in the replicas' record, else None."""
+        now_ms = self._time_ms(write, remote, now_ms)
+        is_absent = is_absence(remote, now_ms) or _have_values_lost(write, remote, now_ms)
+        return NO_SUCH_KEY if is_absent else None
 
     def _time_ms(self, write: ClientWrite, record: Record, now_ms: int) -> int:
         """Return the time at which this touch decides whether the key exists.
@@ -118,6 +126,17 @@ class Touch(Operation):
             compression=old.compression,
             extension=with_note(replaced, TouchNote(*original, write.timestamp)),
         )
+
+
+def _have_values_lost(write: ClientWrite, record: Record, now_ms: int) -> bool:
+    """Return whether a delete or expiry wins the record's conflict, whatever votes are missing."""
+    if not is_conflict(record, now_ms) or awaits_merge(record, now_ms):
+        return False
+    missing = max(0, write.keyspace.copies - len(counted_votes(record)))
+    resolve = rule_for(write.keyspace, write.key)
+    decision = decide(record, owners=(), unanswered=missing, now_ms=now_ms, resolve=resolve)
+    assert decision.winner is not None
+    return decision.winner.is_absence(now_ms) and decision.confidence is not Confidence.PROVISIONAL
 
 
 def _touch_stamps(record: Record) -> list[int]:

@@ -161,3 +161,13 @@ def test_missed_touch_is_accepted_after_the_expired_value_was_reaped() -> None:
     deleted = reaped_of(memory_of(record(tombstone("b1", ms=1)), 1))
     assert deleted is not None
     assert deleted.outranks(version("c1", ms=1, write_id=old.write_id))
+
+
+@pytest.mark.parametrize(
+    ("votes", "outcome"),
+    [(["d1", "d1"], NO_SUCH_KEY), (["d1", "a1"], None), (["d1", "a1", "a1"], None)],
+    ids=["delete wins", "undecided", "value wins"],
+)
+def test_touch_finds_no_key_if_its_value_has_lost_to_a_delete(votes, outcome) -> None:
+    state = record(version("a1", ms=1), tombstone("d1", ms=2), votes=tuple(enumerate(votes, 1)))
+    assert TOUCH.operation.outcome_without_write(TOUCH, state, WALL_MS) == outcome
