@@ -20,12 +20,14 @@ command adds the prefix (kvnode.cli.backup.typed_keys).
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
+from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.layout import META, TOMBSTONE, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import decode
+from kvnode.core.versions.resolve import awaits_merge
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.header import Header
@@ -82,7 +84,7 @@ def saved(key: StorageKey, record: bytes) -> bytes:
     decoded = decode(key, record, is_verified=True)
     versions = [
         SavedVersion(one.timestamp, one.write_id, one.expires_ms, one.is_tombstone, one.value)
-        for one in visible(decoded, now_ms=0)
+        for one in _to_save(decoded)
     ]
     if not has_header(decoded):
         return packed(versions)
@@ -90,6 +92,23 @@ def saved(key: StorageKey, record: bytes) -> bytes:
     # A backup is no snapshot, so it may hold members that the sweep had not removed yet.
     header = state.full_header()._replace(swept=0)
     return packed_header(header, () if state.ruling_header() else versions)
+
+
+def _to_save(record: Record) -> Iterator[Version]:
+    """Yield the siblings that a backup stores.
+
+    A plain delete hides all older siblings, and so does a plain put once it has expired. A backup
+    does not say which writes were plain, so those siblings are left out, or expire with the put.
+    """
+    versions = visible(record, now_ms=0)
+    plain = [] if awaits_merge(record, 0) else [one for one in versions if not one.is_explicit]
+    for version in versions:
+        newer = [one for one in plain if one.timestamp > version.timestamp]
+        if version.is_tombstone:
+            yield version
+        elif not any(one.is_tombstone for one in newer):
+            expiries = (one.expires_ms for one in (version, *newer) if one.expires_ms)
+            yield version._replace(expires_ms=min(expiries, default=0))
 
 
 def packed_header(header: Header, versions: Iterable[SavedVersion] = ()) -> bytes:

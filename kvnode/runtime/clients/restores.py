@@ -6,6 +6,7 @@ checked field by field. A member's value is not checked: a command that cannot p
 
 Invariants:
 - A header is restored even if its key is deleted or expired, because it hides the key's members.
+- An expired sibling is restored unless it is the oldest, because it can win over the older ones.
 - No timestamp of a typed key's record is ahead of the clocks, so later writes can replace it.
 """
 
@@ -69,7 +70,8 @@ def restored_writes(request: kv_pb2.RestoreRequest, *, now_ms: int) -> tuple[lis
                 generation=request.generation,
                 began_ms=now_ms,
             )
-            for version in live
+            for version in versions
+            if version in live or version.timestamp > versions[0].timestamp
         )
     if len(writes) > FRAME_OPERATIONS_MAX:
         limit = f"{FRAME_OPERATIONS_MAX:,}"

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import DamagedSave, SavedVersion, packed, saved, saved_versions
+from kvproto.mergeable import mergeable_id
 from tests.unit.core.builders import record, tombstone, version
 
 versions = st.builds(
@@ -50,3 +51,22 @@ def test_the_same_state_gives_the_same_bytes_whichever_nodes_held_it(kind: objec
     assert alone.is_deleted is (kind is tombstone)
     assert kept("a1", votes=((1, "a1"),)) == packed([alone])
     assert len(saved_versions(kept("a1", "b1"))) == 2
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "expiries"),
+    [
+        ({}, tombstone("b1", ms=2, key=KEY), []),
+        ({}, tombstone("b1", ms=2, key=KEY, is_explicit=True), [0]),
+        ({"write_id": mergeable_id(bytes(16))}, tombstone("b1", ms=2, key=KEY), [0]),
+        ({}, version("b1", ms=2, key=KEY), [0]),
+        ({}, version("b1", ms=2, key=KEY, expires_ms=9), [9]),
+        ({"expires_ms": 5}, version("b1", ms=2, key=KEY, expires_ms=9), [5]),
+        ({}, version("b1", ms=2, key=KEY, expires_ms=9, is_explicit=True), [0]),
+    ],
+)
+def test_a_saved_sibling_lasts_only_until_a_newer_plain_write_hides_it(older, newer, expiries):
+    state = record(version("a1", ms=1, key=KEY, **older), newer)
+    *others, newest = saved_versions(saved(KEY, encode(KEY, state)))
+    assert (newest.write_id, newest.expires_ms) == (newer.write_id, newer.expires_ms)
+    assert [one.expires_ms for one in others] == expiries
