@@ -27,7 +27,6 @@ from tests.sim.world.front import Front
 from tests.sim.world.host import Host
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
-from tests.support.tiers import long_except
 
 _PARTS = scaled(2, soak=20)
 """The number of tests that the random plans are divided into, so that they can run in parallel."""
@@ -204,7 +203,7 @@ def test_uncaught_exception_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.timeout(scaled(300, soak=3_600))
 @pytest.mark.slow
-@pytest.mark.parametrize("part", long_except(range(_PARTS), 1))
+@pytest.mark.parametrize("part", range(_PARTS))
 def test_random_plans_break_no_invariant(part: int, request: pytest.FixtureRequest) -> None:
     reported, excuses = [], Counter[str]()
     for plan in plans(part):

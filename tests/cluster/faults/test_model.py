@@ -67,7 +67,6 @@ def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_feeds_and_eviction_agree_with_the_model_through_faults_and_a_join(tmp_path):
     steps = parse_steps(
         """

@@ -167,7 +167,6 @@ def test_web_ui_is_neutral_while_loading_and_works_on_a_phone_and_by_keyboard(tr
 
 
 @pytest.mark.slow
-@pytest.mark.long
 @needs_browser
 def test_web_ui_shows_lost_quorum_and_links_to_other_nodes_if_its_own_fails(trio: Nodes) -> None:
     with Browser() as browser:

@@ -862,7 +862,6 @@ def grant_random_rights(db: Any, rng: random.Random, *also: tuple[str, str, byte
     return model
 
 
-@pytest.mark.long
 def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
     rng = random.Random(seeds.derive(seeds.run_seed(), "rights"))
     with secured.client(timeout=30) as db:

@@ -57,7 +57,6 @@ def traffic(seed, nodes):
 
 
 @pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_traffic_per_node_does_not_grow_with_the_cluster(seed, monkeypatch):
     monkeypatch.setattr(world, "PARTITIONS", scaled(64, soak=256))
