@@ -155,8 +155,15 @@ class CounterState(NamedTuple):
     """Set once the key has been a typed key. Its `created` is never 0."""
 
     def full_header(self) -> Header:
-        """Return the key's header, in which the last put or delete has raised the watermark."""
-        header, cleared = self.header or _NO_HEADER, cleared_by(self.base.stamp if self.base else 0)
+        """Return the key's header, in which the last put or delete has raised the watermark.
+
+        A touch of the value that has replaced a typed key sets the header's expiry too, because a
+        concurrent add can have left a member, for which the cleanup job restores the type.
+        """
+        header, base = self.header or _NO_HEADER, self.base or _NO_BASE
+        cleared = cleared_by(base.stamp)
+        if 0 < header.created <= cleared < base.touched:
+            header = header.touch(base.touched, base.expires_ms)
         return header._replace(cleared=cleared) if cleared > header.cleared else header
 
     def ruling_header(self) -> Header | None:

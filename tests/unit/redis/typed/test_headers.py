@@ -96,6 +96,35 @@ async def test_a_check_retires_an_empty_key_and_restores_one_that_has_members(si
     assert await redis.pipeline("EXISTS k", "SMEMBERS k") == [1, [b"b"]]
 
 
+@pytest.mark.parametrize("is_persisted", [False, True])
+async def test_a_restored_type_keeps_the_expiry_of_the_counter_that_raced_it(site, is_persisted):
+    redis, session = site.connect(), node_session(site.redis.host, "default")
+    await redis.pipeline("SADD k a", "SREM k a")
+    await site.run_steps(sleep(0.002))  # The counter clears the millisecond of the set's creation.
+    racing = TypedKey(session, b"k", KeyType.SET, writes=True)
+    await site.run_steps(racing.open())
+    assert await redis("INCR", "k") == 1
+    await site.run_steps(racing.write({b"s" + member_id(b"b"): b"b"}))
+    expires_ms = site.redis.host.wall_ms() + 3_600_000
+    assert await redis("PEXPIREAT", "k", expires_ms) == 1
+    if is_persisted:
+        assert await redis("PERSIST", "k") == 1
+    await run_job(site, sweep, b"k")
+    assert await redis("SMEMBERS", "k") == [b"b"]
+    assert await redis("PEXPIRETIME", "k") == (-1 if is_persisted else expires_ms)
+
+
+@pytest.mark.parametrize("write", ["INCR k", "SET k 1", "SETNX k 1"])
+async def test_a_new_set_does_not_inherit_the_expiry_of_the_value_before_it(site, write):
+    redis = site.connect()
+    await redis.pipeline("SADD k a", "DEL k", write)
+    await site.run_steps(sleep(0.002))
+    assert await redis("EXPIRE", "k", 3_600) == 1
+    for _ in range(2):
+        await run_job(site, sweep, b"k")
+    assert await redis.pipeline("GET k", "DEL k", "SADD k b", "TTL k") == [b"1", 1, 1, -1]
+
+
 async def test_pipelined_adds_of_different_members_run_together_and_give_the_replies_of_redis(site):
     lines = [f"SADD k m{number % 7}" for number in range(20)] + ["SREM k m1", "SADD k m1"]
     assert await site.connect().pipeline(*lines) == [1] * 7 + [0] * 13 + [1, 1]
