@@ -118,6 +118,20 @@ def is_left_to_clients(record: Record, resolve: Resolve, now_ms: int) -> bool:
     return resolve is Resolve.SIBLINGS and not _leader(record, now_ms).is_absence(now_ms)
 
 
+def hidden_from_ms(record: Record, resolve: Resolve) -> int | None:
+    """Return the time from which a plain delete or an expired plain put hides the record's values.
+
+    The result is 0 if they are always hidden, and None if they never are. Only with
+    `resolve = "siblings"` does it matter to a read whether a write was plain.
+    """
+    if resolve is not Resolve.SIBLINGS:
+        return None
+    for at_ms in sorted({0, *(one.expires_ms for one in record.versions)}):
+        if is_conflict(record, at_ms) and not is_left_to_clients(record, resolve, at_ms):
+            return at_ms
+    return None
+
+
 def decide(
     record: Record, *, owners: Sequence[int], unanswered: int, now_ms: int, resolve: Resolve
 ) -> Decision:

@@ -24,10 +24,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
+from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.layout import META, TOMBSTONE, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import decode
-from kvnode.core.versions.resolve import awaits_merge
+from kvnode.core.versions.resolve import hidden_from_ms, rule_for
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.header import Header
@@ -69,7 +70,7 @@ class SavedContents(NamedTuple):
     """For a member that the backup command has marked: its key's expiry, or 0 for none."""
 
 
-def saved(key: StorageKey, record: bytes) -> bytes:
+def saved(keyspace: Keyspace, key: StorageKey, record: bytes) -> bytes:
     """Return the backup encoding of a verified record.
 
     For a record with a single version, this takes about a microsecond.
@@ -84,7 +85,7 @@ def saved(key: StorageKey, record: bytes) -> bytes:
     decoded = decode(key, record, is_verified=True)
     versions = [
         SavedVersion(one.timestamp, one.write_id, one.expires_ms, one.is_tombstone, one.value)
-        for one in _to_save(decoded)
+        for one in _to_save(decoded, rule_for(keyspace, key))
     ]
     if not has_header(decoded):
         return packed(versions)
@@ -94,21 +95,18 @@ def saved(key: StorageKey, record: bytes) -> bytes:
     return packed_header(header, () if state.ruling_header() else versions)
 
 
-def _to_save(record: Record) -> Iterator[Version]:
+def _to_save(record: Record, resolve: Resolve) -> Iterator[Version]:
     """Yield the siblings that a backup stores.
 
-    A plain delete hides all older siblings, and so does a plain put once it has expired. A backup
-    does not say which writes were plain, so those siblings are left out, or expire with the put.
+    A backup does not say which writes were plain, so none of them hides a value after a restore.
+    A hidden value is therefore left out, and one that will be hidden expires at that time.
     """
-    versions = visible(record, now_ms=0)
-    plain = [] if awaits_merge(record, 0) else [one for one in versions if not one.is_explicit]
-    for version in versions:
-        newer = [one for one in plain if one.timestamp > version.timestamp]
-        if version.is_tombstone:
+    end_ms = hidden_from_ms(record, resolve)
+    for version in visible(record, now_ms=0):
+        if end_ms is None or version.is_absence(end_ms):
             yield version
-        elif not any(one.is_tombstone for one in newer):
-            expiries = (one.expires_ms for one in (version, *newer) if one.expires_ms)
-            yield version._replace(expires_ms=min(expiries, default=0))
+        elif end_ms:
+            yield version._replace(expires_ms=end_ms)
 
 
 def packed_header(header: Header, versions: Iterable[SavedVersion] = ()) -> bytes:

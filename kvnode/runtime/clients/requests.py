@@ -13,6 +13,7 @@ from typing import NamedTuple
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.messages.events import Failure, GetResult, NodeNumber
 from kvnode.core.messages.scans import ListedKey, ScanDetail
+from kvnode.core.ring.topology import Keyspace
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.access.principals import Principal
 from kvproto.conditional import ConditionalRequest, Verdict
@@ -158,6 +159,7 @@ class ScanRequest(NamedTuple):
 class ScanResult(NamedTuple):
     """One page of a scan. It can be short or empty even though the scan is not complete."""
 
+    keyspace: Keyspace
     keys: Sequence[bytes]
     """The keys, entry keys or collection names, in scan order."""
     rows: Sequence[ListedKey]

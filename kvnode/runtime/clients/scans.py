@@ -93,6 +93,7 @@ def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> Sca
         keys = [called(row.key) for row in page.listed]
     cursor = _cursor(validator, scan, page.place) if page.place else b""
     return ScanResult(
+        scan.keyspace,
         keys,
         page.listed,
         page.total,

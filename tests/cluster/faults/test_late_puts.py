@@ -22,6 +22,7 @@ KEYS = range(scaled(12, soak=120))
 def test_hidden_values_are_not_listed_touched_or_restored(tmp_path):
     def write_older(space, number):
         space.put(f"deleted {number}", b"old")
+        space.put(f"kept {number}", b"old")
         space.put(f"expired {number}", b"old" if number else bytes(300_000))
 
     def write_newer(space, number):
@@ -47,8 +48,8 @@ def test_hidden_values_are_not_listed_touched_or_restored(tmp_path):
             run(cluster, "backup", tmp_path)
             for name in RESOLVES:
                 run(cluster, "restore", tmp_path, "--keyspace", name, "--into", f"{name}-copy")
-                assert [*db.keyspace(name).keys()] == []
-                assert [*db.keyspace(f"{name}-copy").keys()] == []
+                for space in map(db.keyspace, (name, f"{name}-copy")):
+                    assert {*space.keys()} == {b"kept %d" % each for each in KEYS}
                 assert not any(db.keyspace(name).touch(f"deleted {each}", ttl=60) for each in KEYS)
 
 
@@ -57,8 +58,9 @@ def test_an_expired_sibling_still_wins_after_a_restore(tmp_path):
         for size in (1, 300_000):  # Large siblings are restored in separate requests.
             db.put(str(size), bytes(size), context=b"", w=3)
             db.start_session().put(str(size), b"new", context=b"", w=3, ttl=0.5)
-        until(lambda: db.count() == 0, what="the expiry")
+        db.put("kept", b"value")
+        until(lambda: db.count() == 1, what="the expiry")
         run(cluster, "backup", tmp_path)
         for _ in range(2):
             run(cluster, "restore", tmp_path, "--keyspace", "default", "--into", "copy")
-            assert [*db.keyspace("copy").keys()] == []
+            assert [*db.keyspace("copy").keys()] == [b"kept"]

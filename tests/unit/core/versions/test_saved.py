@@ -8,9 +8,10 @@ from hypothesis import strategies as st
 
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.record import encode
+from kvnode.core.versions.resolve import decide
 from kvnode.core.versions.saved import DamagedSave, SavedVersion, packed, saved, saved_versions
 from kvproto.mergeable import mergeable_id
-from tests.unit.core.builders import record, tombstone, version
+from tests.unit.core.builders import DEFAULT, NEWEST, SIBLINGS, record, tombstone, version
 
 versions = st.builds(
     SavedVersion,
@@ -45,7 +46,7 @@ def test_the_same_state_gives_the_same_bytes_whichever_nodes_held_it(kind: objec
         if kind is version:
             made = [one._replace(value=b"v") for one in made]
         state = record(*made, votes=votes)
-        return saved(KEY, encode(KEY, state))
+        return saved(DEFAULT, KEY, encode(KEY, state))
 
     (alone,) = saved_versions(kept("a1", votes=((1, "a1"), (2, "a1"))))
     assert alone.is_deleted is (kind is tombstone)
@@ -67,6 +68,40 @@ def test_the_same_state_gives_the_same_bytes_whichever_nodes_held_it(kind: objec
 )
 def test_a_saved_sibling_lasts_only_until_a_newer_plain_write_hides_it(older, newer, expiries):
     state = record(version("a1", ms=1, key=KEY, **older), newer)
-    *others, newest = saved_versions(saved(KEY, encode(KEY, state)))
+    *others, newest = saved_versions(saved(SIBLINGS, KEY, encode(KEY, state)))
     assert (newest.write_id, newest.expires_ms) == (newer.write_id, newer.expires_ms)
     assert [one.expires_ms for one in others] == expiries
+
+
+@st.composite
+def conflicts(draw):
+    def sibling(actor):
+        common = {"key": KEY, "ms": draw(st.integers(1, 4)), "is_explicit": draw(st.booleans())}
+        if draw(st.booleans()):
+            return tombstone(f"{actor}1", **common)
+        return version(f"{actor}1", expires_ms=draw(st.sampled_from([0, 5, 6, 7])), **common)
+
+    return record(*map(sibling, "abcd"[: draw(st.integers(2, 4))]))
+
+
+def saved_values(keyspace, state, now_ms):
+    kept = saved_versions(saved(keyspace, KEY, encode(KEY, state)))
+    return {one.value for one in kept if not (one.is_deleted or 0 < one.expires_ms <= now_ms)}
+
+
+def live_values(state, now_ms):
+    return {one.value for one in state.versions if not one.is_absence(now_ms)}
+
+
+@given(conflicts())
+def test_a_backup_has_exactly_the_siblings_that_a_read_returns_at_any_time(state):
+    for now_ms in range(4, 9):
+        read = decide(state, owners=(), unanswered=0, now_ms=now_ms, resolve=SIBLINGS.resolve)
+        expected = set() if read.winner.is_absence(now_ms) else live_values(state, now_ms)
+        assert saved_values(SIBLINGS, state, now_ms) == expected
+
+
+@given(conflicts(), st.sampled_from([DEFAULT, NEWEST]))
+def test_a_backup_has_every_sibling_of_a_conflict_that_the_cluster_resolves(state, keyspace):
+    for now_ms in range(4, 9):
+        assert saved_values(keyspace, state, now_ms) == live_values(state, now_ms)

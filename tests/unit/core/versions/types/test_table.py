@@ -14,7 +14,7 @@ from kvnode.core.versions.saved import saved, saved_versions
 from kvnode.core.versions.types.base import Crdt
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.table import TYPES, is_absence, type_of, visible
-from tests.unit.core.builders import WALL_MS, dot, names, record, version
+from tests.unit.core.builders import DEFAULT, WALL_MS, dot, names, record, version
 
 
 class Letters(Crdt[frozenset[int]]):
@@ -59,7 +59,7 @@ def test_registered_type_is_read_and_backed_up_as_its_merged_value() -> None:
     assert not is_conflict(both, WALL_MS)
     assert is_absence(record(letters("a1", b"")), WALL_MS)
     key = StorageKey(b"key")
-    assert [one.value for one in saved_versions(saved(key, encode(key, both)))] == [b"abc"]
+    assert [one.value for one in saved_versions(saved(DEFAULT, key, encode(key, both)))] == [b"abc"]
 
 
 @pytest.mark.usefixtures("_registered")
