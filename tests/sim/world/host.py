@@ -357,6 +357,7 @@ class Host:
             place=f"{self.slot:032x} machine {self.slot}",
             is_restored=is_restored,
             meant=tuple(member.id for member in world.born.members),
+            config_epoch=self._filed.epoch,
         )
         damage = self.disk.damage or ("a hole in its logs",) * self.disk.has_hole
         if damage or self.is_on_copy:

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
-from kvnode.core.ring.changes import CreateKeyspace
+from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
 from kvnode.core.ring.membership import AddNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs.planted import planted
@@ -310,3 +310,14 @@ def test_node_that_joins_after_the_last_fault_is_not_left_cut_off() -> None:
     newcomer = cluster.hosts[6].identity
     assert newcomer is not None
     assert newcomer.topology.epoch == cluster.topology.epoch
+
+
+def test_copy_of_a_node_that_has_missed_a_change_of_n_starts_with_its_stored_topology():
+    cluster, _, faults = world_of(1)
+    args = {"pairs": [[3, 1], [3, 2], [3, 4], [3, 5]]}
+    faults.begin(Fault(id="f1", at_us=0, kind="cut", args=args, for_us=30_000_000))
+    cluster.change(1, b"id", AlterKeyspace("default", {"n": 4, "w": 3}))
+    cluster.run(5_000_000)
+    begin_duplicate(faults)
+    (ghost,) = cluster.ghosts
+    assert ghost.identity.topology.epoch == cluster.born.epoch < cluster.topology.epoch
