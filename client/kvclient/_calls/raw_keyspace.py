@@ -7,15 +7,16 @@ docs/use/other-languages.md describes the stored forms.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import NamedTuple
 
 from kvclient._base.ttl import TTL
+from kvclient._calls import large_values, validation
 from kvclient._calls import responses as answers
-from kvclient._calls import validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_pages import restore_page
+from kvclient._calls.update_loop import require_merged
 from kvclient._routing.router import KeyspaceSettings
 from kvclient._transport.conflict_merge import message_of
 from kvclient.errors import Reply, Unavailable
@@ -68,6 +69,25 @@ class RawKeyspace:
         operation = validation.get(self._name, key, None)
         await self._connection.finish(operation, None, None, as_stored=True)
         return answers.value_of(operation)
+
+    async def get_merged_pieces(self, key: bytes, /) -> AsyncIterator[bytes] | None:
+        """Return a value in pieces for a copy of it, or None if the key is absent.
+
+        Raises:
+            MultipleValues: The key has siblings that clients must merge, such as those of `update`.
+        """
+        operation = validation.get(self._name, key, None)
+        await self._connection.finish(operation, None, None, as_stored=True)
+        steps = large_values.pieces_of(operation, self._connection.topology)
+        require_merged(operation)
+        return None if steps is None else self._pieces(steps)
+
+    async def _pieces(self, steps: Iterable[large_values.Step]) -> AsyncIterator[bytes]:
+        for step in steps:
+            if isinstance(step, bytes):
+                yield step
+            else:
+                await self._connection.finish_all_stored(step, None, None)
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
         """Store bytes as given, even if they begin with the prefix reserved for large values."""

@@ -31,12 +31,9 @@ _FAILED = "failed"
 
 
 class Keyspace(Protocol):
-    """The keyspace operations that saving uses."""
+    """The keyspace operation that saving uses."""
 
-    def keys(self, prefix: bytes = b"", /) -> AsyncIterator[bytes]:
-        """List keys."""
-
-    async def get_pieces(self, key: bytes, /) -> AsyncIterator[bytes] | None:
+    async def get_merged_pieces(self, key: bytes, /) -> AsyncIterator[bytes] | None:
         """Return a value as a stream of pieces, or None if the key does not exist."""
 
 
@@ -89,8 +86,8 @@ async def _save_files(
         target.check_cluster(client.topology.cluster_id, arguments)
         await wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout)
         keyspace = client.keyspace(arguments.keyspace)
-        saving = Saver(keyspace, os.fsencode(arguments.folder), tally, shown)
-        await saving.run(arguments.prefix, jobs=arguments.jobs)
+        saving = Saver(keyspace.stored(), os.fsencode(arguments.folder), tally, shown)
+        await saving.run(keyspace.keys(arguments.prefix), arguments.prefix, jobs=arguments.jobs)
         if saving.typed_keys:
             skipped = terminal.count(saving.typed_keys, "typed key")
             print(f"note: skipped {skipped}; `kvnode export` writes those", file=sys.stderr)
@@ -107,13 +104,13 @@ class Saver:
         self.typed_keys = 0
         """The number of keys that were skipped because they hold members, and not a value."""
 
-    async def run(self, prefix: bytes, *, jobs: int) -> None:
-        """Save all keys with a prefix. The rest of each key is its file's relative path."""
+    async def run(self, keys: AsyncIterator[bytes], prefix: bytes, *, jobs: int) -> None:
+        """Save keys that share a prefix. The rest of each key is its file's relative path."""
         make_folder(self._root)
         slots = asyncio.Semaphore(jobs)
         try:
             async with asyncio.TaskGroup() as group:
-                async for key in self._keyspace.keys(prefix):
+                async for key in keys:
                     await slots.acquire()
                     if self._tally.failures_in_a_row >= GIVE_UP_AFTER:
                         raise CommandError(f"gave up after {GIVE_UP_AFTER} failures in a row")
@@ -124,7 +121,7 @@ class Saver:
 
     async def _one(self, key: bytes, name: bytes) -> None:
         try:
-            pieces = await self._keyspace.get_pieces(key)
+            pieces = await self._keyspace.get_merged_pieces(key)
             if pieces is not None:  # None means that the key was deleted after the scan.
                 self._tally.succeed(await self._written(self._place(name), pieces))
         except (*FATAL, QuorumLost):

@@ -21,7 +21,7 @@ class Values(dict[bytes, bytes]):
             if key.startswith(prefix):
                 yield key
 
-    async def get_pieces(self, key: bytes, /) -> AsyncIterator[bytes] | None:
+    async def get_merged_pieces(self, key: bytes, /) -> AsyncIterator[bytes] | None:
         if key == b"p/bad":
             raise kvclient.CorruptData("damaged")
         if key.startswith(b"p/typed"):
@@ -36,7 +36,7 @@ class Values(dict[bytes, bytes]):
 def saved(values: dict[bytes, bytes], folder: Path) -> Tally:
     tally = Tally()
     saving = Saver(Values(values), bytes(folder), tally, Lines("saved", 0))
-    asyncio.run(saving.run(b"p/", jobs=3))
+    asyncio.run(saving.run(Values(values).keys(b"p/"), b"p/", jobs=3))
     return tally
 
 
