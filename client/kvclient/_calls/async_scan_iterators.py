@@ -127,6 +127,8 @@ class AsyncListing(AsyncLoopAdvice, AsyncIterator[RowT], Generic[RowT]):
             elif (row := await self._convert(entry)) is not None:
                 self._pass.has_rows = True
                 return row
+            else:
+                self._position.discard_entry()
 
 
 def is_whole(entry: pb.ListEntry) -> bool:

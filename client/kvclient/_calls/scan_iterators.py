@@ -129,6 +129,8 @@ class Listing(LoopAdvice, Iterator[RowT], Generic[RowT]):
             elif (row := self._convert(entry)) is not None:
                 self._pass.has_rows = True
                 return row
+            else:
+                self._position.discard_entry()
 
 
 def is_whole(entry: pb.ListEntry) -> bool:

@@ -99,6 +99,11 @@ class ScanPosition:
             self._left -= 1
         return row
 
+    def discard_entry(self) -> None:
+        """Do not count the last row towards the limit, because a get found its key absent."""
+        if self._left is not None:
+            self._left += 1
+
     def _is_after(self, key: bytes, last: bytes) -> bool:
         """Return whether `key` comes after `last` in scan order, which is token order for a
         keyspace.
