@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from kvnode.browser.documents import Json, Query, message_of
 from kvnode.browser.members import first_members
 from kvnode.core.messages.events import Failure, GetResult
-from kvnode.core.versions.resolve import Confidence
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
@@ -47,9 +46,6 @@ def summaries(
             continue
         siblings = result.detail.siblings if result.detail else ()
         stored, expires_ms = result.value, result.expires_ms
-        if stored is None and result.confidence == Confidence.SIBLINGS:
-            live = ((each.value, each.expires_ms) for each in siblings if not each.is_tombstone)
-            stored, expires_ms = next(live, (None, 0))
         if stored is None:
             continue
         cost += sum(len(each.value) for each in siblings) or len(stored)

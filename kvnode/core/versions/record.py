@@ -279,6 +279,11 @@ def has_typed_version(data: bytes) -> bool:
     return any(data[end - _TYPE_BACK : end - data[1] * META.size : -META.size])
 
 
+def has_siblings(data: bytes) -> bool:
+    """Return whether a verified record has several versions that are not of a typed value."""
+    return data[1] > 1 and not has_typed_version(data)
+
+
 def only_extension(data: bytes) -> bytes | None:
     """Return the extension of a verified record's only version, or None if it has siblings."""
     if data[1] != 1:

@@ -13,6 +13,8 @@ versions, these rules apply in order (see docs/internals/read-path.md):
 - The value with the most votes wins. A tie goes to the newest version that has a vote. Without any
   votes, the newest version wins.
 - The result is provisional if the replicas that have not responded could cancel the winner's lead.
+- If a delete or expiry wins, a live mergeable write is returned instead (`_surviving_update`).
+  Otherwise scans would omit a key whose value a client has yet to merge.
 
 Invariants:
 - The result depends only on the versions, the votes, the number of responses and the time. It does
@@ -147,11 +149,23 @@ def decide(
     if not record.versions:
         return Decision(None, Confidence.AGREED, "no version is held")
     value_type = type_of(record)
-    newest = max(value_type.visible(record.versions, now_ms), key=_age)
     if not is_conflict(record, now_ms):
+        newest = max(value_type.visible(record.versions, now_ms), key=_age)
         return Decision(newest, Confidence.AGREED, value_type.rule)
+    decision = _choose(record, owners, unanswered, now_ms, resolve)
+    assert decision.winner is not None
+    if decision.winner.is_absence(now_ms) and (change := _surviving_update(record, now_ms)):
+        rule = f"{decision.rule}; an update survives that delete or expiry"
+        return Decision(change, decision.confidence, rule)
+    return decision
+
+
+def _choose(
+    record: Record, owners: Sequence[int], unanswered: int, now_ms: int, resolve: Resolve
+) -> Decision:
     match resolve:
         case Resolve.NEWEST:
+            newest = max(record.versions, key=_age)
             return Decision(newest, Confidence.NEWEST, "concurrent versions: the newest by HLC")
         case Resolve.SIBLINGS if is_left_to_clients(record, resolve, now_ms):
             winner = _leader(record, now_ms)
@@ -162,6 +176,20 @@ def decide(
         case Resolve.MAJORITY:
             return _majority(record, owners, unanswered, now_ms)
     assert_never(resolve)
+
+
+def _surviving_update(record: Record, now_ms: int) -> Version | None:
+    """Return the newest live value of a mergeable write, unless a newer ordinary write hides it.
+
+    An ordinary write hides it if that write is a delete or has expired.
+    """
+    for version in sorted(record.versions, key=_age, reverse=True):
+        is_absence, is_update = version.is_absence(now_ms), is_mergeable(version.write_id)
+        if is_update and not is_absence:
+            return version
+        if is_absence and not is_update:
+            break
+    return None
 
 
 def _leader(record: Record, now_ms: int) -> Version:

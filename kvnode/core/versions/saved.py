@@ -70,9 +70,10 @@ class SavedContents(NamedTuple):
     """For a member that the backup command has marked: its key's expiry, or 0 for none."""
 
 
-def saved(keyspace: Keyspace, key: StorageKey, record: bytes) -> bytes:
+def saved(keyspace: Keyspace, key: StorageKey, record: bytes, voted: int = 0) -> bytes:
     """Return the backup encoding of a verified record.
 
+    `voted` is the timestamp of the sibling that has won by votes, or 0 if votes do not decide.
     For a record with a single version, this takes about a microsecond.
     """
     end = metadata_end(record)
@@ -88,7 +89,7 @@ def saved(keyspace: Keyspace, key: StorageKey, record: bytes) -> bytes:
         for one in _to_save(decoded, rule_for(keyspace, key))
     ]
     if not has_header(decoded):
-        return packed(versions)
+        return packed(_with_winner_last(versions, voted))
     state = COUNTER.state_of(decoded.versions)
     # A backup is no snapshot, so it may hold members that the sweep had not removed yet.
     header = state.full_header()._replace(swept=0)
@@ -107,6 +108,15 @@ def _to_save(record: Record, resolve: Resolve) -> Iterator[Version]:
             yield version
         elif end_ms:
             yield version._replace(expires_ms=end_ms)
+
+
+def _with_winner_last(versions: list[SavedVersion], voted: int) -> list[SavedVersion]:
+    """Make the winner by votes the newest sibling, because that one gets all votes in a restore."""
+    newest = max((one.timestamp for one in versions), default=0)
+    return [
+        one._replace(timestamp=newest + 1) if 0 < voted == one.timestamp < newest else one
+        for one in versions
+    ]
 
 
 def packed_header(header: Header, versions: Iterable[SavedVersion] = ()) -> bytes:

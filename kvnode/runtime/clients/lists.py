@@ -69,7 +69,10 @@ def _add_rows(
         case ScanDetail.RECORDS:
             for key, row in zip(keys, rows, strict=True):
                 entry = add()
-                entry.key, entry.value = key, saved(result.keyspace, row.key, row.value)
+                entry.key, entry.value = (
+                    key,
+                    saved(result.keyspace, row.key, row.value, row.timestamp),
+                )
                 if sort_part_at(row.key) < len(row.key):
                     entry.collection = decode_key(row.key).partition_part
         case ScanDetail.COUNT:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -83,6 +84,9 @@ def test_changes_on_two_halves_that_never_met_survive_settling_a_touch_and_a_res
             assert members_of(db.keyspace(keyspace).as_json().get("cart")) != expected
         exported = run(cluster, "export", "--keyspace", keyspace, "cart", status=1)
         assert "failed: cart" in exported
+        saved = run(cluster, "save", "--keyspace", keyspace, "c", tmp_path / "files", status=1)
+        assert "failed: cart" in saved
+        (tmp_path / "files").rmdir()
         run(cluster, "backup", tmp_path, "--keyspace", keyspace)
         run(cluster, "restore", tmp_path, "--keyspace", keyspace, "--into", "copy")
         wait_for_settling(db, "majority" if keyspace == "siblings" else "copy")
@@ -212,3 +216,45 @@ def test_a_put_that_is_deleted_while_it_waits_in_hints_is_not_merged_back(keyspa
         assert ([*space.keys()], [*space.items()], space.count()) == ([], [], 0)
         assert space.update("cart", lambda old: (old or b"") + b"tea", merge=b"".join) == b"tea"
         assert space.get("cart") == b"tea"
+
+
+def test_every_read_finds_a_change_that_survived_a_concurrent_delete_or_expiry(tmp_path):
+    numbers = range(scaled(8, soak=80))
+    carts = {f"{end} {number}" for end in ("deleted", "expired") for number in numbers}
+
+    def add(db, name, cart):
+        change(db, name, add_members("tea"), cart, r=0, ttl=3_600)
+
+    def remove(db, name, cart):
+        if cart.startswith("deleted"):
+            db.keyspace(name).update(cart, lambda _: None, merge=max, r=0)
+        else:
+            change(db, name, add_members("figs"), cart, r=0, ttl=0.001)
+
+    def write_all(write):
+        with cluster.client(timeout=30) as db, ThreadPoolExecutor(4) as pool:
+            for name in RESOLVES:
+                list(pool.map(partial(write, db, name), sorted(carts)))
+
+    with Cluster(4, settings=KEYSPACES, links=False) as cluster:
+        cluster.kill("n1", "n2")
+        write_all(add)
+        cluster.kill("n3", "n4")
+        cluster.start("n1", "n2")
+        cluster.wait_linked()
+        write_all(remove)
+        cluster.start("n3", "n4")
+        with cluster.client(timeout=30) as db:
+            db.wait_converged()
+            for name in RESOLVES:
+                space, file = db.keyspace(name), tmp_path / f"{name}.jsonl"
+                assert all(members_of(space.as_json().get(cart)) == {"tea"} for cart in carts)
+                assert {*space.keys()} == {*dict(space.items())} == {*map(str.encode, carts)}
+
+                db.create_keyspace(f"{name}-copy")
+                run(cluster, "export", "--keyspace", name, "--out", file)
+                run(cluster, "import", file, "--keyspace", f"{name}-copy")
+                rows = [*db.keyspace(f"{name}-copy").rows()]
+                assert {row.key.decode() for row in rows} == carts
+                assert all(row.expires_ms for row in rows)
+                assert all(items(db, f"{name}-copy", cart) == {"tea"} for cart in carts)

@@ -63,7 +63,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.internal_requests import INTERNAL
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
-from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records
+from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records, needs_votes
 from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
@@ -379,10 +379,7 @@ class ScanCoordinator:
             part.rows = {key: ListedKey(key) for key in every}
         else:
             part.rows = {key: ListedKey(key) if agreed else None for key, agreed in every.items()}
-        page.trim(part)
-        if None in part.rows.values():
-            self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
-            self._start_reads()
+        self._read_undecided(page, part)
 
     def _merge_records(
         self, page: ScanPage, part: PagePart, responses: Sequence[SliceResponse]
@@ -404,7 +401,12 @@ class ScanCoordinator:
             return
         part.place = merged.place
         _hide_cache_locks(page.request, merged.records)
-        part.rows = {key: ListedKey(key, record) for key, record in merged.records.items()}
+        part.records, keyspace = merged.records, page.request.keyspace
+        part.rows = {
+            key: None if needs_votes(keyspace, key, data, self._wall_ms) else ListedKey(key, data)
+            for key, data in merged.records.items()
+        }
+        self._read_undecided(page, part)
 
     def _items(
         self,
@@ -444,6 +446,13 @@ class ScanCoordinator:
         return None
 
     # ---- keys that are read one by one ---------------------------------------------------
+
+    def _read_undecided(self, page: ScanPage, part: PagePart) -> None:
+        page.trim(part)
+        assert part.rows is not None
+        if None in part.rows.values():
+            self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
+            self._start_reads()
 
     def _start_reads(self) -> None:
         while self._unread and len(self._reads) < PAGE_READS:

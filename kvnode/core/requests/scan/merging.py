@@ -20,10 +20,19 @@ import mmh3
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.scans import SliceResponse
+from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.payloads import majority_payloads, with_payloads
-from kvnode.core.versions.record import UNDECIDED, DamagedRecord, decode, encode, verify
+from kvnode.core.versions.record import (
+    UNDECIDED,
+    DamagedRecord,
+    decode,
+    encode,
+    has_siblings,
+    verify,
+)
+from kvnode.core.versions.resolve import awaits_merge, is_conflict, rule_for
 
 V = TypeVar("V")
 _SEED = 0x736C6963  # The hash seed: "slic" in ASCII.
@@ -114,6 +123,14 @@ def merge_records(responses: Sequence[SliceResponse], *, is_reverse: bool = Fals
     every = {key: held[key] for key in sorted(held, reverse=is_reverse)}
     chosen = _up_to(place, every, is_reverse=is_reverse)
     return MergedRecords({key: _record_of(key, copies) for key, copies in chosen.items()}, place)
+
+
+def needs_votes(keyspace: Keyspace, key: StorageKey, data: bytes, now_ms: int) -> bool:
+    """Return whether votes will settle a verified record's conflict. Only a get collects them."""
+    if not has_siblings(data) or rule_for(keyspace, key) is not Resolve.MAJORITY:
+        return False
+    record = decode(key, data, is_verified=True)
+    return is_conflict(record, now_ms) and not awaits_merge(record, now_ms)
 
 
 def first_place(responses: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:

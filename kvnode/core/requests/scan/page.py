@@ -17,7 +17,7 @@ bounded whatever is stored, and every step advances that position.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from itertools import accumulate, islice
 from typing import NamedTuple
 
@@ -43,7 +43,6 @@ from kvnode.core.messages.scans import (
 )
 from kvnode.core.requests.scan.merging import digest_of
 from kvnode.core.ring.quorums import Quorum
-from kvnode.core.versions.resolve import Confidence
 from kvproto.typed_keys import type_in
 
 _SMALL = 128
@@ -79,7 +78,7 @@ class PagePart:
 
     __slots__ = (
         "counted", "examined", "failed", "failure", "id", "owners", "partition", "place",
-        "quorums", "requests", "responses", "rows", "span",
+        "quorums", "records", "requests", "responses", "rows", "span",
     )  # fmt: skip
 
     def __init__(self, partition: Partition, span: KeyRange, quorums: Sequence[Quorum]) -> None:
@@ -102,6 +101,8 @@ class PagePart:
         """The keys found in this partition, in scan order, or None until r owners have responded. A
         key maps to None while its quorum read is outstanding.
         """
+        self.records: Mapping[StorageKey, bytes] = {}
+        """The merged records, if the scan returns whole records."""
         self.counted = 0
         """The number of keys that a count has found without listing them in `rows`."""
         self.place = b""
@@ -199,8 +200,9 @@ class PagePart:
         exist.
         """
         assert self.rows is not None
-        left = result.detail if result.confidence == Confidence.SIBLINGS else None
-        if result.value is None and (left is None or all(s.is_tombstone for s in left.siblings)):
+        if what is ScanDetail.RECORDS:
+            self.rows[key] = ListedKey(key, self.records[key], timestamp=result.timestamp)
+        elif result.value is None:
             del self.rows[key]
         elif result.detail and result.detail.header and (key_type := type_in(result.value)):
             if what is ScanDetail.ITEMS:

@@ -28,10 +28,21 @@ from kvnode.core.messages.scans import (
 from kvnode.core.requests.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.ring.changes import DropKeyspace, changed
 from kvnode.core.versions.record import decode
+from kvnode.core.versions.saved import saved, saved_versions
+from kvproto.mergeable import mergeable_id
 from kvproto.stragglers import CONCLUSIVE
 from tests.support.core.cluster import Cluster
 from tests.support.core.scans import request_page, scan_all, scan_cluster, scan_page, store
-from tests.unit.core.builders import DEFAULT, SIBLINGS, get, record, tombstone, topology, version
+from tests.unit.core.builders import (
+    DEFAULT,
+    NEWEST,
+    SIBLINGS,
+    get,
+    record,
+    tombstone,
+    topology,
+    version,
+)
 
 EVERY = keys_of(DEFAULT)
 KEYS = [encode_key("default", b"%d" % number) for number in range(300)]
@@ -162,6 +173,37 @@ def test_concurrent_values_are_decided_by_votes_or_left_to_the_reader() -> None:
     assert (row.value, row.confidence) == (b"a", 1)
     [row] = scan_all(cluster, keys_of(SIBLINGS), what=ScanDetail.ITEMS, keyspace=SIBLINGS)
     assert row.confidence == 4
+
+
+@pytest.mark.parametrize("keyspace", [DEFAULT, NEWEST, SIBLINGS])
+@pytest.mark.parametrize("what", [ScanDetail.KEYS, ScanDetail.ITEMS])
+def test_only_a_newer_ordinary_delete_hides_an_update_from_a_scan(keyspace, what):
+    cluster = scan_cluster()
+    deletes = {
+        b"newer": {"ms": 3},
+        b"older": {"ms": 1},
+        b"update": {"ms": 3, "is_explicit": True, "write_id": mergeable_id(b"d" * 16)},
+    }
+    for name, how in deletes.items():
+        key = encode_key(keyspace.name, name)
+        change = version("a1", key=key, ms=2, is_explicit=True, write_id=mergeable_id(bytes(16)))
+        votes = ((1, "b1"), (2, "b1"))
+        store(cluster, key, record(change, tombstone("b1", key=key, **how), votes=votes))
+    rows = scan_all(cluster, keys_of(keyspace), what=what, keyspace=keyspace)
+    assert {row.key for row in rows} == {
+        encode_key(keyspace.name, x) for x in (b"older", b"update")
+    }
+
+
+@pytest.mark.parametrize("older", [version, tombstone])
+def test_a_scan_of_records_collects_the_votes_of_all_replicas(older):
+    cluster, key = scan_cluster(), KEYS[0]
+    winner, loser = older("a1", key=key, ms=1), version("b1", key=key, ms=2)
+    for node, vote in ((1, "b1"), (2, "a1"), (3, "a1")):
+        store(cluster, key, record(winner, loser, votes=((node, vote),)), node)
+    [row] = scan_all(cluster, EVERY, what=ScanDetail.RECORDS)
+    by_age = saved_versions(saved(DEFAULT, key, row.value, row.timestamp))
+    assert [each.write_id for each in by_age] == [loser.write_id, winner.write_id]
 
 
 def test_scan_omits_deleted_and_expired_keys() -> None:
