@@ -164,7 +164,7 @@ class ListedKey(NamedTuple):
     """The key's value, or its whole encoded record if the scan requested ScanDetail.RECORDS."""
     context: bytes = b""
     timestamp: int = 0
-    """The timestamp of the version that a get returns. A record has it only if votes decide."""
+    """The timestamp of the winning version. A record has it only if votes changed the winner."""
     expires_ms: int = 0
     confidence: int = 0
     key_type: KeyType | None = None

@@ -73,7 +73,7 @@ class SavedContents(NamedTuple):
 def saved(keyspace: Keyspace, key: StorageKey, record: bytes, voted: int = 0) -> bytes:
     """Return the backup encoding of a verified record.
 
-    `voted` is the timestamp of the sibling that has won by votes, or 0 if votes do not decide.
+    `voted` is the timestamp of a sibling that wins only because of its votes, or else 0.
     For a record with a single version, this takes about a microsecond.
     """
     end = metadata_end(record)

@@ -258,3 +258,10 @@ def test_every_read_finds_a_change_that_survived_a_concurrent_delete_or_expiry(t
                 assert {row.key.decode() for row in rows} == carts
                 assert all(row.expires_ms for row in rows)
                 assert all(items(db, f"{name}-copy", cart) == {"tea"} for cart in carts)
+
+            run(cluster, "backup", tmp_path / "backup", "--keyspace", "majority")
+            for _ in range(2):  # The second restore must recognize the records of the first.
+                run(
+                    cluster, "restore", tmp_path / "backup", "--keyspace", "majority", "--into", "b"
+                )
+            assert dict(db.keyspace("b").items()) == dict(db.keyspace("majority").items())

@@ -485,7 +485,7 @@ class ScanCoordinator:
                 part.end_before(key, result._replace(id=page.request.id))
             else:
                 assert isinstance(result, GetResult)
-                part.take_read(key, result, page.request.what)
+                part.take_read(key, result, page.request.what, self._wall_ms)
             page.trim(part)
             self._finish_step_if_done(page)
         self._start_reads()

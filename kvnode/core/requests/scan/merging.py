@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 import mmh3
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages.scans import SliceResponse
+from kvnode.core.messages.scans import ListedKey, SliceResponse
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.merge import sync
@@ -32,7 +32,7 @@ from kvnode.core.versions.record import (
     has_siblings,
     verify,
 )
-from kvnode.core.versions.resolve import awaits_merge, is_conflict, rule_for
+from kvnode.core.versions.resolve import decide, is_conflict, rule_for
 
 V = TypeVar("V")
 _SEED = 0x736C6963  # The hash seed: "slic" in ASCII.
@@ -126,11 +126,18 @@ def merge_records(responses: Sequence[SliceResponse], *, is_reverse: bool = Fals
 
 
 def needs_votes(keyspace: Keyspace, key: StorageKey, data: bytes, now_ms: int) -> bool:
-    """Return whether votes will settle a verified record's conflict. Only a get collects them."""
+    """Return whether votes decide a verified record's conflict. Only a get collects them."""
     if not has_siblings(data) or rule_for(keyspace, key) is not Resolve.MAJORITY:
         return False
+    return is_conflict(decode(key, data, is_verified=True), now_ms)
+
+
+def record_row(key: StorageKey, data: bytes, winner: int, now_ms: int) -> ListedKey:
+    """Return the row of a record, given the timestamp of the sibling that a get has returned."""
     record = decode(key, data, is_verified=True)
-    return is_conflict(record, now_ms) and not awaits_merge(record, now_ms)
+    by_age = decide(record, owners=(), unanswered=0, now_ms=now_ms, resolve=Resolve.NEWEST).winner
+    assert by_age is not None
+    return ListedKey(key, data, timestamp=0 if by_age.timestamp == winner else winner)
 
 
 def first_place(responses: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:

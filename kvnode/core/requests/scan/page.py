@@ -41,7 +41,7 @@ from kvnode.core.messages.scans import (
     SliceRequest,
     SliceResponse,
 )
-from kvnode.core.requests.scan.merging import digest_of
+from kvnode.core.requests.scan.merging import digest_of, record_row
 from kvnode.core.ring.quorums import Quorum
 from kvproto.typed_keys import type_in
 
@@ -195,13 +195,13 @@ class PagePart:
         self.rows = dict(islice(self.rows.items(), count))
         self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
 
-    def take_read(self, key: StorageKey, result: GetResult, what: ScanDetail) -> None:
+    def take_read(self, key: StorageKey, result: GetResult, what: ScanDetail, now_ms: int) -> None:
         """Store the result of a key's quorum read in `rows`, or remove the key if it does not
         exist.
         """
         assert self.rows is not None
         if what is ScanDetail.RECORDS:
-            self.rows[key] = ListedKey(key, self.records[key], timestamp=result.timestamp)
+            self.rows[key] = record_row(key, self.records[key], result.timestamp, now_ms)
         elif result.value is None:
             del self.rows[key]
         elif result.detail and result.detail.header and (key_type := type_in(result.value)):
