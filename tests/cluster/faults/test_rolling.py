@@ -16,7 +16,6 @@ from kvclient.testing.workloads import KEYSPACES, Load
 from tests.support.measurements import report_measurements
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
-from tests.support.tiers import long_except
 from tests.support.workloads.trials import run_trial
 
 pytestmark = pytest.mark.slow
@@ -32,7 +31,7 @@ if is_soak():
 
 
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("kind", long_except(KINDS, "kill"))
+@pytest.mark.parametrize("kind", KINDS)
 def test_rolling_faults_fail_no_operation_and_lose_no_data(kind: str) -> None:
     seed = derive(run_seed(), f"rolling {kind}")
     seconds = lasting(6, soak_s=600)

@@ -18,7 +18,6 @@ from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import NO_SUSPICION, until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
-from tests.support.tiers import long_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_000)]
 
@@ -63,7 +62,7 @@ def home_of(nodes, key):
     return max(nodes.ids, key=lambda name: nodes.metric(name, "conditional_accepts") - before[name])
 
 
-@pytest.mark.parametrize("command", long_except(["BRPOP", "BLMOVE"], "BRPOP"))
+@pytest.mark.parametrize("command", ["BRPOP", "BLMOVE"])
 def test_every_job_reaches_one_worker_while_the_home_is_killed(nodes, command):
     key, count, done = f"jobs:{command}", scaled(60, soak=4_000), Event()
     home = home_of(nodes, key)
