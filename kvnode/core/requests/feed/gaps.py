@@ -2,7 +2,8 @@
 
 An acknowledged write is in the journals of w replicas. With w of 2 or more, a consumer can
 therefore do without the unread entries of one member (a gap), but not of two. With several
-regions, it can do without all but one member of a write's quorum.
+regions, it can do without all but one member of a write's quorum. At the level `each`, that
+includes the smaller quorums of the other levels, because a get at `each` sees those writes too.
 
 The cursor of a `local` keyspace is bound to one region. The other regions' writes enter that
 region's journals when they are replicated or repaired.
@@ -22,9 +23,10 @@ from collections.abc import Collection, Iterable, Mapping
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.messages.journal import JournalResponse
 from kvnode.core.requests.feed.cursor import Cursor, Gap, Place
-from kvnode.core.ring.quorums import Scope, write_quorums
+from kvnode.core.ring.quorums import Scope, majority, write_quorums
 from kvnode.core.ring.scopes import reads_within
 from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.ring.types import Consistency, RegionState
 
 Responses = Mapping[NodeNumber, JournalResponse]
 
@@ -167,14 +169,33 @@ def allowed_gaps(cursor: Cursor, topology: Topology, keyspace: Keyspace) -> int:
         return 0
     regions = [cursor.region] if cursor.region else {*topology.region_of.values()}
     w = min(write_quorums(topology, 0, keyspace, Scope(each))[0].needed for each in regions)
+    if keyspace.consistency is Consistency.EACH:
+        w = min(w, keyspace.w)
     return w - 1 if topology.is_multi_region else min(w - 1, 1)
 
 
 def may_miss_writes(
-    cursor: Cursor, topology: Topology, keyspace: Keyspace, missing: Iterable[NodeNumber] = ()
+    cursor: Cursor, topology: Topology, keyspace: Keyspace, missing: Collection[NodeNumber] = ()
 ) -> bool:
     """Return whether the gaps and the missing members may hold all entries of a write."""
-    return len({*_losses(cursor), *missing}) > allowed_gaps(cursor, topology, keyspace)
+    unread = {*_losses(cursor), *missing}
+    if len(unread) > allowed_gaps(cursor, topology, keyspace):
+        return True
+    # A single lost journal must not end a cursor, even in a region with one replica.
+    is_each = topology.is_multi_region and keyspace.consistency is Consistency.EACH
+    return is_each and (bool(missing) or len(unread) > 1) and _has_local_quorum(topology, unread)
+
+
+def _has_local_quorum(topology: Topology, members: Collection[NodeNumber]) -> bool:
+    """Return whether these members are enough to acknowledge a `local` write in some region.
+
+    A former member counts in every region, because its own is no longer known.
+    """
+    return any(
+        sum(topology.region_of.get(member, name) == name for member in members) >= majority(size)
+        for name, size, state in topology.regions
+        if state is RegionState.JOINED
+    )
 
 
 def _losses(cursor: Cursor) -> dict[NodeNumber, Gap]:
