@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from heapq import heappop, heappush
 from itertools import islice
 from operator import attrgetter
@@ -461,5 +460,5 @@ def _note(operation: Operation, connection: NodeConnection, refusal: Refusal, no
         and earlier.code in (Code.UNAVAILABLE, Code.TIMEOUT)
     ):
         # The deadline cuts the last retry short, which must not hide why retries were needed.
-        refusal = replace(refusal, message=earlier.message)
+        refusal = earlier
     operation.failure = refusal

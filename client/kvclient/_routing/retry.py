@@ -211,7 +211,9 @@ def error_at_deadline(operation: Operation) -> KVError:
                 operation, refusal.message if refusal else "timed out waiting for a response"
             )
         return _known(operation, refusal)
-    if pending or (refusal is not None and refusal.code is Code.TIMEOUT):
+    # A read without a quorum is retried until its deadline, so a retry is in flight only by chance.
+    code = refusal.code if refusal else None
+    if code is Code.TIMEOUT or (pending and code is not Code.UNAVAILABLE):
         message = refusal.message if refusal else "timed out waiting for a response"
         return errors.Timeout(message, replies=operation.replies)
     return _known(operation, refusal)

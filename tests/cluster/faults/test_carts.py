@@ -65,8 +65,9 @@ def test_changes_on_two_halves_that_never_met_survive_settling_a_touch_and_a_res
         second = [each for each in cluster.ids if each not in first]
 
         cluster.kill(*first)
+        cluster.wait_linked()
         with pytest.raises(kvclient.Unavailable):
-            change(db, keyspace, add_members("never"), timeout=0.5)
+            change(db, keyspace, add_members("never"), timeout=3)
         assert "milk" in change(db, keyspace, add_members("eggs"), r=1, keep_ttl=True)
         cluster.kill(*second)
         cluster.start(*first)

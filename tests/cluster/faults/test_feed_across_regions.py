@@ -24,7 +24,7 @@ def test_a_consumer_has_not_caught_up_while_the_region_with_a_write_is_down():
         cluster.kill(*eu)
         cluster.heal()
         with cluster.client(region="us", timeout=30) as db:
-            with pytest.raises((kvclient.Unavailable, kvclient.Timeout)):
+            with pytest.raises(kvclient.Unavailable):
                 db.changes(cursor, timeout=3)
             cluster.start(*eu)
             cluster.wait_linked()

@@ -36,9 +36,7 @@ def test_running_client_reads_the_older_data_after_all_nodes_are_restored(
         until(lambda: set(members(nodes).values()) == {"up"}, what="catching up")
         db.change("transfers --pause")
         db.change("keyspace alter default --n 2")
-        # The error depends on whether an attempt is in flight at the deadline.
-        either = kvclient.Unavailable, kvclient.Timeout
-        with pytest.raises(either, match="this session has seen"):
+        with pytest.raises(kvclient.Unavailable, match="this session has seen"):
             db.get(KEYS[0], timeout=3)  # During rebalancing, a read does not query all replicas.
         assert db.session.lost == 0
         db.change("transfers --resume")

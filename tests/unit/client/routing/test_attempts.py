@@ -9,7 +9,7 @@ from kvclient._routing.hedging import SAMPLES_LEAST
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient.bounds import Bounds
-from kvclient.errors import Overloaded, Reply, Uncertain
+from kvclient.errors import Overloaded, Reply, Unavailable, Uncertain
 from tests.support.fakes.cluster import Bench
 from tests.support.tiers import long_except
 
@@ -407,6 +407,16 @@ def test_storage_full_is_retried_while_other_nodes_are_down() -> None:
     bench.acknowledge(back, *back.take(0.0))
     assert operation.is_done
     assert operation.error is None
+
+
+def test_a_retry_that_the_deadline_cuts_short_does_not_hide_a_missing_quorum() -> None:
+    bench = Bench()
+    operation = bench.get(timeout_s=1)
+    for code in (Code.UNAVAILABLE, Code.TIMEOUT):
+        refuse(bench, *_taken(operation.connection), code)
+        bench.advance(0.1, received=tuple(bench.connections))
+    bench.advance(1, received=tuple(bench.connections))
+    assert type(operation.error) is Unavailable
 
 
 def _taken(connection: NodeConnection) -> tuple[NodeConnection, Operation]:

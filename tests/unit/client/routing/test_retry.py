@@ -145,3 +145,16 @@ def test_a_read_that_was_refused_as_unauthenticated_does_not_end_as_a_timeout() 
     operation.others = tuple(Bench().connections[:1])
     operation.failure = Refusal(Code.UNAUTHENTICATED, "removed")
     assert type(error_at_deadline(operation)) is errors.Unauthenticated
+
+
+@pytest.mark.parametrize("in_flight", [0, 1])
+@pytest.mark.parametrize(
+    ("code", "error"), [(Code.UNAVAILABLE, errors.Unavailable), (Code.TIMEOUT, errors.Timeout)]
+)
+def test_a_read_without_a_quorum_has_the_same_error_whether_or_not_a_retry_is_in_flight(
+    code, error, in_flight
+):
+    operation = Operation("default", b"k", kinds.GET)
+    operation.others = tuple(Bench().connections[:in_flight])
+    operation.failure = Refusal(code, "read quorum not met")
+    assert type(error_at_deadline(operation)) is error
