@@ -178,16 +178,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             # assembled.
             responses.value_of(operation)
             raise
-        return None if steps is None else self._stream_pieces(steps, timeout)
-
-    async def _stream_pieces(
-        self, steps: Iterable[large_values.Step], timeout: float | None
-    ) -> AsyncIterator[bytes]:
-        for step in steps:
-            if isinstance(step, bytes):
-                yield step
-            else:
-                await self._connection.finish_all_stored(step, timeout, None)
+        return None if steps is None else self._connection.stream_pieces(steps, timeout)
 
     @hide_catch_alls
     async def put(  # noqa: D417 -- the catch-all parameters are hidden

@@ -179,16 +179,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             # assembled.
             responses.value_of(operation)
             raise
-        return None if steps is None else self._stream_pieces(steps, timeout)
-
-    def _stream_pieces(
-        self, steps: Iterable[large_values.Step], timeout: float | None
-    ) -> Iterator[bytes]:
-        for step in steps:
-            if isinstance(step, bytes):
-                yield step
-            else:
-                self._connection.finish_all_stored(step, timeout, None)
+        return None if steps is None else self._connection.stream_pieces(steps, timeout)
 
     @hide_catch_alls
     def put(  # noqa: D417 -- the catch-all parameters are hidden

@@ -158,6 +158,16 @@ class AsyncConnectionBase(ForkAware, ABC):
                 left_s = max(LEAST_S, left_s)
             await self.finish_all_stored(gets, left_s, None)
 
+    async def stream_pieces(
+        self, steps: Iterable[large_values.Step], timeout: float | None
+    ) -> AsyncIterator[bytes]:
+        """Yield the pieces of a value, and read its chunks as they are needed."""
+        for step in steps:
+            if isinstance(step, bytes):
+                yield step
+            else:
+                await self.finish_all_stored(step, timeout, None)
+
     async def finish_all_stored(
         self, operations: Sequence[Operation], timeout: float | None, session: Session | None
     ) -> None:

@@ -159,6 +159,16 @@ class ConnectionBase(ForkAware, ABC):
                 left_s = max(LEAST_S, left_s)
             self.finish_all_stored(gets, left_s, None)
 
+    def stream_pieces(
+        self, steps: Iterable[large_values.Step], timeout: float | None
+    ) -> Iterator[bytes]:
+        """Yield the pieces of a value, and read its chunks as they are needed."""
+        for step in steps:
+            if isinstance(step, bytes):
+                yield step
+            else:
+                self.finish_all_stored(step, timeout, None)
+
     def finish_all_stored(
         self, operations: Sequence[Operation], timeout: float | None, session: Session | None
     ) -> None:

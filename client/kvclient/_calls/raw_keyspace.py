@@ -80,14 +80,7 @@ class RawKeyspace:
         await self._connection.finish(operation, None, None, as_stored=True)
         steps = large_values.pieces_of(operation, self._connection.topology)
         require_merged(operation)
-        return None if steps is None else self._pieces(steps)
-
-    async def _pieces(self, steps: Iterable[large_values.Step]) -> AsyncIterator[bytes]:
-        for step in steps:
-            if isinstance(step, bytes):
-                yield step
-            else:
-                await self._connection.finish_all_stored(step, None, None)
+        return None if steps is None else self._connection.stream_pieces(steps, None)
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
         """Store bytes as given, even if they begin with the prefix reserved for large values."""
