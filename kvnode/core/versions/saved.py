@@ -70,10 +70,10 @@ class SavedContents(NamedTuple):
     """For a member that the backup command has marked: its key's expiry, or 0 for none."""
 
 
-def saved(keyspace: Keyspace, key: StorageKey, record: bytes, voted: int = 0) -> bytes:
+def saved(keyspace: Keyspace, key: StorageKey, record: bytes, winner_timestamp: int = 0) -> bytes:
     """Return the backup encoding of a verified record.
 
-    `voted` is the timestamp of a sibling that wins only because of its votes, or else 0.
+    `winner_timestamp` identifies a sibling that wins only by its votes, and is otherwise 0.
     For a record with a single version, this takes about a microsecond.
     """
     end = metadata_end(record)
@@ -89,7 +89,7 @@ def saved(keyspace: Keyspace, key: StorageKey, record: bytes, voted: int = 0) ->
         for one in _to_save(decoded, rule_for(keyspace, key))
     ]
     if not has_header(decoded):
-        return packed(_with_winner_last(versions, voted))
+        return packed(_with_winner_last(versions, winner_timestamp))
     state = COUNTER.state_of(decoded.versions)
     # A backup is no snapshot, so it may hold members that the sweep had not removed yet.
     header = state.full_header()._replace(swept=0)
@@ -110,11 +110,13 @@ def _to_save(record: Record, resolve: Resolve) -> Iterator[Version]:
             yield version._replace(expires_ms=end_ms)
 
 
-def _with_winner_last(versions: list[SavedVersion], voted: int) -> list[SavedVersion]:
+def _with_winner_last(versions: list[SavedVersion], winner_timestamp: int) -> list[SavedVersion]:
     """Make the winner by votes the newest sibling, because that one gets all votes in a restore."""
     newest = max((one.timestamp for one in versions), default=0)
     return [
-        one._replace(timestamp=newest + 1) if 0 < voted == one.timestamp < newest else one
+        one._replace(timestamp=newest + 1)
+        if 0 < winner_timestamp == one.timestamp < newest
+        else one
         for one in versions
     ]
 

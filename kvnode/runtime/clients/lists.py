@@ -69,10 +69,8 @@ def _add_rows(
         case ScanDetail.RECORDS:
             for key, row in zip(keys, rows, strict=True):
                 entry = add()
-                entry.key, entry.value = (
-                    key,
-                    saved(result.keyspace, row.key, row.value, row.timestamp),
-                )
+                entry.key = key
+                entry.value = saved(result.keyspace, row.key, row.value, row.timestamp)
                 if sort_part_at(row.key) < len(row.key):
                     entry.collection = decode_key(row.key).partition_part
         case ScanDetail.COUNT:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from kvnode.core.requests.feed import gaps
@@ -29,3 +31,11 @@ def test_the_feed_needs_a_journal_of_every_local_quorum(replicas_in_us, lost, do
     cursor = gaps.new_cursor(topology, keyspace, {}, "")
     cursor = cursor._replace(gaps=dict.fromkeys(lost, Gap.LOST))
     assert gaps.may_miss_writes(cursor, topology, keyspace, down) is may_miss
+
+
+def test_the_feed_needs_a_journal_of_every_global_quorum():
+    topology = regional_topology({"eu": 3, "us": 3}, consistency=Consistency.EACH)
+    keyspace = replace(topology.keyspaces[0], w=2)
+    cursor = gaps.new_cursor(topology, keyspace, {}, "")._replace(gaps={})
+    assert not gaps.may_miss_writes(cursor, topology, keyspace, [1])
+    assert gaps.may_miss_writes(cursor, topology, keyspace, [1, 4])
