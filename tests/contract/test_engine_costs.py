@@ -14,6 +14,8 @@ from kvnode.storage.engine import open_engine
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import scan_all
 
+pytestmark = pytest.mark.slow
+
 RECORDS = Family.RECORDS
 KEYS = sorted(encode_key("default", b"%d" % number) for number in range(60 * BLOCK_KEYS))
 LINES_MAX = len(KEYS) // 3

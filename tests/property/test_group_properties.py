@@ -22,6 +22,7 @@ from kvnode.core.ring.assignment.ownership import assign, shares
 from kvnode.core.ring.assignment.placement import Splitting, place
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -95,7 +96,7 @@ def test_placement_is_valid_even_and_stable_after_any_changes(part):
             raise
 
 
-@pytest.mark.parametrize("racks", [1, 2, 3, 8])
+@pytest.mark.parametrize("racks", long_except([1, 2, 3, 8], 3))
 def test_100_random_adds_and_removals_keep_peers_and_movement_within_the_targets(racks):
     found = counted(nodes=24, partitions=256, racks=racks, changes=100, seed=1)
 

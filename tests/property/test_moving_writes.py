@@ -46,6 +46,7 @@ from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, T
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
+from tests.support.tiers import long_except
 from tests.unit.core.builders import CLUSTER_KEY, WALL_MS, at, coordinator_of, put, topology
 
 pytestmark = pytest.mark.slow
@@ -312,7 +313,7 @@ def refusal(request: ReplicaWrite | ReplicaRead | ClientWrite) -> PeerMessage:
     return ReplicaWriteReply(request.id, Status.REFUSED_EPOCH, Encoded(b""))
 
 
-@pytest.mark.parametrize("part", range(8))
+@pytest.mark.parametrize("part", long_except(range(8), 0, 1))
 def test_acknowledged_write_is_on_w_replicas_of_each_preference_list(seed: int, part: int) -> None:
     # With a few seeds no write succeeds during a transfer. Another seed is then played as well.
     for extra in range(0, 80, 8):
@@ -323,7 +324,7 @@ def test_acknowledged_write_is_on_w_replicas_of_each_preference_list(seed: int, 
     pytest.fail("no write was acknowledged during a transfer, so nothing was tested")
 
 
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", long_except(range(4), 0))
 def test_topology_changes_alone_never_fail_a_write(seed: int, part: int) -> None:
     world = World(seed + part, is_rough=False)
     world.play(3_000)

@@ -12,6 +12,7 @@ from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import CreateKeyspace
 from tests.support.core.proposals import propose, voting_cluster
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +34,7 @@ def messages_kept(cluster):
     cluster.network += in_flight
 
 
-@pytest.mark.parametrize("history", range(60))
+@pytest.mark.parametrize("history", long_except(range(60), *range(20)))
 def test_each_epoch_has_one_topology_in_any_history(history: int) -> None:
     rng = random.Random(derive(run_seed(), f"agreement {history}"))
     cluster = voting_cluster(rng.choice((3, 4, 5)))

@@ -27,6 +27,7 @@ from kvnode.core.versions.resolve import decide
 from kvnode.core.writes.operation import RemoteRecord
 from kvnode.core.writes.put import Delete
 from kvnode.core.writes.touch import Touch
+from tests.support.tiers import long_except
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, at, put, topology, version
 
 pytestmark = pytest.mark.slow
@@ -195,7 +196,7 @@ KINDS = ["put", "put", "delete", "edit", "edit", "erase", "retry", "exchange"]
 KINDS += ["touch", "deliver"] * 4
 
 
-@pytest.mark.parametrize("first", range(0, HISTORIES, 40))
+@pytest.mark.parametrize("first", long_except(range(0, HISTORIES, 40), 0))
 def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
     for seed in range(first, first + 40):
         touched, plain = play(seed, retries=False)
@@ -208,7 +209,7 @@ def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
             assert each.expires_ms == expiry, f"seed {seed}: the latest touch does not count"
 
 
-@pytest.mark.parametrize("first", range(0, HISTORIES, 40))
+@pytest.mark.parametrize("first", long_except(range(0, HISTORIES, 40), 0))
 def test_with_retried_writes_replicas_converge_and_keep_the_newest_write(
     first: int,
 ) -> None:

@@ -44,6 +44,7 @@ from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology, Transf
 from kvnode.core.ring.vacancies import under_replicated
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -270,7 +271,7 @@ class History:
         assert under_replicated(self.topology) == []
 
 
-@pytest.mark.parametrize("part", range(8))
+@pytest.mark.parametrize("part", long_except(range(8), 0, 1))
 def test_invariants_hold_for_any_changes_during_rebalancing(part: int) -> None:
     for at in range(part, HISTORIES, 8):
         seed = derive(run_seed(), f"transfers {at}")

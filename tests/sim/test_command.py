@@ -23,6 +23,7 @@ SEED = 4
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_run_prints_its_trace_digest_and_replaying_its_plan_prints_the_same(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -62,6 +63,7 @@ def test_run_of_many_seeds_prints_totals_and_the_failing_seeds(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_jobs_option_works_with_the_spawn_start_method() -> None:
     # As with Python 3.14's default, workers do not import the package's `__main__`.
     words = (

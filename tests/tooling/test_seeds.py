@@ -61,12 +61,14 @@ def drawn(output: str) -> list[str]:
     return [line for line in output.splitlines() if line.startswith("E       assert (")]
 
 
+@pytest.mark.long
 def test_the_seed_decides_what_hypothesis_draws_and_a_failure_prints_it(tmp_path: Path) -> None:
     first, again, other = (probe(tmp_path, seed=seed) for seed in (7, 7, 8))
     assert drawn(first) == drawn(again) != drawn(other)
     assert "KVNODE_SEED=7 pytest 'test_probe.py::test_fails'" in first
 
 
+@pytest.mark.long
 def test_shuffling_follows_the_seed_and_keeps_the_tests_of_a_file_together(tmp_path: Path) -> None:
     for file in "ab":
         text = "".join(f"def test_{number}(): ...\n" for number in range(10))
@@ -96,6 +98,7 @@ def test_what_tests_start_hears_every_signal():
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("spread", [(), ("-p", "xdist", "-n1")])
 def test_child_processes_receive_signals_under_nohup_and_in_background_jobs(
     tmp_path: Path, spread: tuple[str, ...]

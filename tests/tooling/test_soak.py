@@ -66,6 +66,7 @@ def test_failed_job_fails_the_soak_and_its_measurements_are_in_the_table(
     assert "| a form: worst ms 7, failed 0; FAILED: 1 failed" in table
 
 
+@pytest.mark.long
 def test_job_of_simulated_hours_runs_the_simulator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # One short plan is enough.
     result = soak.run(soak.Job("planted", hours=1e-6), 7)
@@ -118,6 +119,7 @@ def test_it() -> None:
 """
 
 
+@pytest.mark.long
 def test_coverage_job_reports_its_branches_and_fails_below_the_minimum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

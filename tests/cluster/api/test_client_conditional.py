@@ -136,6 +136,7 @@ def test_lock_on_an_ordinary_key_reports_that_its_value_never_expires(db) -> Non
         db.lock("not a lock", wait=0).acquire()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", ["RPUSH DEL", "RPUSH LPOP", "SADD SPOP", "INCRBY DEL"])
 def test_absent_key_is_absent_whatever_it_was_before(db, history) -> None:
     create, remove = history.split()

@@ -18,6 +18,7 @@ import pytest
 
 import kvnode
 from kvclient.testing import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -89,7 +90,7 @@ def install_lower_bounds(target):
         pytest.skip(f"needs wheels of {pins} from a package index: {done.stderr[-200:]}")
 
 
-@pytest.mark.parametrize("versions", ["locked", "oldest"])
+@pytest.mark.parametrize("versions", long_except(["locked", "oldest"], "locked"))
 def test_the_client_alone_reads_and_writes(run_python, versions, tmp_path):
     if versions == "oldest":
         install_lower_bounds(tmp_path)

@@ -257,6 +257,7 @@ def usage_when_idle(nodes, name, *, disk_mib):
     return until(measure, within_s=STUCK_S, what="a compaction")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "program"), [(QUICK_PURGING, measured_node.PROGRAM)], ids=["quick"]
 )
@@ -350,6 +351,7 @@ def test_busy_lock_delays_neither_purging_nor_a_wiped_replica(nodes, db, space):
 # ---- with other features ----
 
 
+@pytest.mark.long
 def test_numbers_stay_unique_while_n_is_lowered_and_raised(nodes, db, space):
     sequence = Sequence(space)
     with calling(nodes, [sequence.take] * scaled(2, soak=16)) as callers:

@@ -56,6 +56,7 @@ def stored(db, cache, key):
     return db.keyspace("django").get_latest(f"django:{cache.make_key(key)}")
 
 
+@pytest.mark.slow
 def test_a_value_that_is_too_large_is_a_miss_and_leaves_no_stale_value(cache, caplog):
     large = "x" * (2 << 20)
     cache.set_many({"one": "old", "many": "old"})

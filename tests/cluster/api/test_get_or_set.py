@@ -73,6 +73,7 @@ INVALIDATIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INVALIDATIONS)
 def test_a_write_during_the_computation_stands(trio, name, caplog):
     invalidate, expected = INVALIDATIONS[name]

@@ -182,6 +182,7 @@ def offset_ms(db: kvclient.Client) -> float:
     return status.wall_ms - time.time() * 1_000
 
 
+@pytest.mark.long
 def test_all_workloads_pass_under_faults_and_the_tally_matches_the_history(
     kit: Cluster,
 ) -> None:

@@ -63,6 +63,7 @@ def test_put_with_the_merged_context_leaves_no_conflict(cluster: Cluster) -> Non
         assert db.conflicts() == []
 
 
+@pytest.mark.long
 def test_concurrent_read_modify_writes_of_one_key_all_succeed_and_none_is_lost(
     cluster: Cluster,
 ) -> None:

@@ -93,6 +93,7 @@ def test_replaced_deleted_and_expired_values_free_their_bytes(two_of_three, tmp_
         until(lambda: used_bytes(db, "default") == 0, what="an empty keyspace")
 
 
+@pytest.mark.long
 def test_replacing_one_value_evicts_no_other(two_of_three):
     with two_of_three.client(timeout=60) as db:
         cache, pages = db.keyspace("cache"), {b"%d" % n: bytes(3_000) for n in range(100)}

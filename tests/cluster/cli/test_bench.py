@@ -34,6 +34,7 @@ def bench(trio: Nodes, *words: object) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.long
 def test_bench_runs_every_workload_and_saves_the_results(trio: Nodes, tmp_path: Path) -> None:
     kept = tmp_path / "result.json"
     command = bench(

@@ -23,6 +23,7 @@ from kvclient.testing.workloads import Load
 from kvnode.cli.load import chaos as command_module
 from kvnode.cli.main import main
 from tests.support.processes.nodes import KVNODE, environment, pids_with, until
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -52,6 +53,7 @@ def chaos(*words: object, **variables: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.long
 def test_chaos_run_reports_faults_and_a_verdict_that_its_history_confirms(tmp_path: Path) -> None:
     schedule, lines = tmp_path / "faults.toml", tmp_path / "history.jsonl"
     schedule.write_text(SCHEDULE)
@@ -104,7 +106,9 @@ def test_failed_chaos_run_keeps_history_and_logs_and_prints_their_paths(
     assert "lost acknowledged writes\t1" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize(
+    "ending", long_except([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], signal.SIGINT)
+)
 def test_interrupted_chaos_run_keeps_its_history_and_leaves_no_process(
     ending: signal.Signals, tmp_path: Path
 ) -> None:

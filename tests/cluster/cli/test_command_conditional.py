@@ -40,6 +40,7 @@ def db(trio):
         yield client
 
 
+@pytest.mark.long
 def test_the_scripts_of_the_cli_guide(trio):
     command = shlex.join([sys.executable, "-m", "kvnode.cli.main"])
     flags = f"--seeds {trio.seeds} --timeout {TIMEOUT_S}"

@@ -49,6 +49,7 @@ def test_copies_taken_as_two_replicas_return_have_every_acknowledged_write(clust
     assert {file.name for file in (tmp_path / "files").iterdir()} == values.keys()
 
 
+@pytest.mark.long
 def test_a_backup_is_marked_in_a_network_partition_and_complete_without_a_fallback_node(
     tmp_path, capsys, monkeypatch
 ):

@@ -204,6 +204,7 @@ def test_a_freshly_formatted_disk_takes_a_backup_that_is_listed(name, run, tmp_p
     run("backup", tmp_path, "--verify", "--keep", 1, status=2)
 
 
+@pytest.mark.long
 def test_a_backup_holds_a_conflict_log_of_more_than_10000_entries(trio, db, run, tmp_path):
     name, now_ms, count = "log", int(time.time() * 1_000), 10_100
     db.create_keyspace(name, n=1, r=1, w=1)
@@ -288,6 +289,7 @@ def test_a_small_limit_takes_no_round_trip_per_deleted_entry(trio, db, name):
     assert turns(trio) - before < 2_000
 
 
+@pytest.mark.long
 def test_an_export_takes_no_listing_per_collection(trio, db, name, run):
     def listings():
         pages = (trio.page(node, "/metrics")[1] for node in trio.ids)

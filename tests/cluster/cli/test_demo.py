@@ -54,6 +54,7 @@ def test_demo_fails_if_the_newest_value_wins_the_conflict(monkeypatch, capsys):
     assert "found (b'plum'" in failure(capsys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("ending", "after"), [(signal.SIGINT, "1. Ring"), (signal.SIGTERM, "and put fig")]
 )

@@ -54,6 +54,7 @@ def run(up, capfdbinary):
     return call
 
 
+@pytest.mark.long
 def test_commands_for_keys_point_out_collections(up, run, monkeypatch):
     monkeypatch.setattr(notes, "SEARCH_S", 30)
     monkeypatch.setattr(notes, "SEARCH_IF_EMPTY_S", 30)

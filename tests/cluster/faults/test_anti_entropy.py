@@ -79,6 +79,7 @@ def test_delete_missed_by_a_dead_replica_is_not_resurrected_and_is_reaped(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_anti_entropy_under_load_repairs_nothing_and_deletes_nothing(kit: Cluster) -> None:
     # The nodes compare all data twice a second, under more than 500 operations a second.
     expected: dict[str, bytes] = {}

@@ -101,7 +101,7 @@ def logged_pauses(nodes, name, job):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("nodes", [scaled(1, soak=3)], indirect=True)
-@pytest.mark.parametrize("job", JobName)
+@pytest.mark.parametrize("job", long_except(JobName, JobName.HANDOFF, JobName.REAPING))
 def test_every_node_keeps_its_data_and_serves_when_a_job_fails_on_all_of_them(nodes, job):
     """One node is enough to check each job. The tests below fail four jobs on three nodes."""
     pids = nodes.local.pids()
@@ -115,6 +115,7 @@ def test_every_node_keeps_its_data_and_serves_when_a_job_fails_on_all_of_them(no
         assert nodes.status(name).records >= len(DATA)
 
 
+@pytest.mark.long
 def test_the_restart_after_a_failure_ignores_an_unfinished_edit_of_cluster_toml(nodes):
     with (nodes.local.directory / "cluster.toml").open("a") as file:
         file.write("\n[limits]\nhint_rat = 5\n")
@@ -151,6 +152,7 @@ def test_a_failed_job_is_named_in_the_log_the_metrics_the_status_and_the_web_ui(
     until(lambda: "Background job reaping on n3 failed" in findings(), what="the web UI naming it")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends_it(
     short_pauses, nodes
@@ -169,8 +171,9 @@ def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends
     assert not nodes.status("n1").failed_jobs
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("bug", long_except([INVALID_SCAN, BAD_REPAIR], BAD_REPAIR))
+@pytest.mark.parametrize("bug", [INVALID_SCAN, BAD_REPAIR])
 def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(short_pauses, nodes, bug):
     missed = {f"missed{number}": b"x" for number in range(50)}
     nodes.kill("n3")
@@ -191,6 +194,7 @@ def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(short_p
     assert_readable(nodes, missed)
 
 
+@pytest.mark.long
 def test_commands_that_wait_for_a_paused_job_name_it(nodes):
     nodes.kill("n3")
     with nodes.client() as db:

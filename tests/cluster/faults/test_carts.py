@@ -97,6 +97,7 @@ def test_changes_on_two_halves_that_never_met_survive_settling_a_touch_and_a_res
             assert members_of(db.keyspace(name).as_json().get("cart")) == expected - {large}
 
 
+@pytest.mark.long
 def test_a_cart_accepts_more_changes_than_siblings_while_all_its_replicas_are_down():
     with Cluster(5, links=False) as cluster, cluster.client(timeout=30) as db:
         change(db, "default", add_members("milk", "figs"))
@@ -132,6 +133,7 @@ def test_a_drained_node_that_accepts_changes_alone_keeps_those_that_it_accepted_
         assert [cart for cart in carts if items(db, "default", cart) != {"milk", "eggs"}] == []
 
 
+@pytest.mark.long
 def test_more_concurrent_updates_than_a_key_has_room_for_siblings_all_succeed():
     added = {str(number) for number in range(SIBLINGS_MAX + 30)}
 

@@ -57,7 +57,7 @@ def five(_five: Cluster) -> Cluster:
 
 @pytest.mark.parametrize(
     "shape",
-    long_except(SHAPES, "halves", "bridge"),
+    long_except(SHAPES, "halves"),
 )
 def test_network_partition_fails_only_writes_without_a_quorum_and_then_converges(
     five: Cluster, shape: str

@@ -29,6 +29,7 @@ from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 from tests.support.processes.powercut import cut_power
 from tests.support.scale import scaled
 from tests.support.stores import flip_bit, small_disk
+from tests.support.tiers import long_except
 from tests.support.workloads.load import Writers, acked_by, missing_on
 
 pytestmark = pytest.mark.slow
@@ -239,7 +240,7 @@ def _free(folder: Path) -> int:
     return space.f_bavail * space.f_frsize
 
 
-@pytest.mark.parametrize("trouble", ["crowded", "stalled"])
+@pytest.mark.parametrize("trouble", long_except(["crowded", "stalled"], "crowded"))
 def test_node_that_cannot_write_fails_no_client_request_and_recovers(
     cluster: Cluster, trouble: str
 ) -> None:

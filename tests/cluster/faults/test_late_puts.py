@@ -19,6 +19,7 @@ NEVER_SETTLES = "[limits]\nsettle_after_ms = 3600000\n"
 KEYS = range(scaled(12, soak=120))
 
 
+@pytest.mark.long
 def test_hidden_values_are_not_listed_touched_or_restored(tmp_path):
     def write_older(space, number):
         space.put(f"deleted {number}", b"old")

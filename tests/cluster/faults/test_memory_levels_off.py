@@ -67,6 +67,7 @@ def censuses(folder, name: str) -> list[dict[str, int]]:
     return [json.loads(file.read_text()) for file in sorted(folder.glob(f"{name}.[0-9]"))]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not allocations.is_supported(), reason=allocations.UNSUPPORTED)
 def test_no_count_keeps_rising_while_every_operation_is_repeated(
     cluster, tmp_path, monkeypatch, rng

@@ -67,6 +67,7 @@ def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_feeds_and_eviction_agree_with_the_model_through_faults_and_a_join(tmp_path):
     steps = parse_steps(
         """
@@ -145,6 +146,7 @@ def test_consecutive_seeds_agree_with_the_model(tmp_path, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_lost_write_is_found_and_shrunk_to_a_file_that_repeats_it(tmp_path, monkeypatch):
     def lose_k1(self, world):
         real_run(self, world)
@@ -221,6 +223,7 @@ def test_rights_that_change_while_a_node_is_down_agree_with_the_model(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_redis_commands_agree_with_the_model_over_tls_and_across_a_missed_flush(tmp_path):
     steps = parse_steps(
         """

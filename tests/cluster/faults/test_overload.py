@@ -74,6 +74,7 @@ def test_burst_over_the_limits_is_served_or_rejected_and_the_cluster_recovers(
     nodes.local.signal("n3", signal.SIGCONT)
 
 
+@pytest.mark.long
 def test_cluster_recovers_fully_from_sustained_threefold_overload(
     cluster: Cluster, record_testsuite_property: Callable[[str, object], None]
 ) -> None:
@@ -199,6 +200,7 @@ async def put_others(client: kvclient.AsyncClient, count: int, *, hot: int) -> l
     return took_s
 
 
+@pytest.mark.long
 def test_large_puts_block_neither_small_gets_nor_heartbeats(
     cluster: Cluster, record_testsuite_property: Callable[[str, object], None]
 ) -> None:

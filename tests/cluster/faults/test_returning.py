@@ -23,6 +23,7 @@ from tests.support.clients.wire import call
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
+from tests.support.tiers import long_except
 from tests.support.workloads.load import missing_on
 from tests.support.workloads.pressure import Pressure, Tally
 from tests.support.workloads.trials import run_trial
@@ -180,7 +181,9 @@ def excess(samples: Sequence[Sample]) -> float:
 
 
 @pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("has_hints", [True, False], ids=["with hints", "without hints"])
+@pytest.mark.parametrize(
+    "has_hints", long_except([True, False], False), ids=["with hints", "without hints"]
+)
 def test_replicas_converge_after_an_outage_of_one_node(has_hints: bool) -> None:
     settings = KEYSPACES + ("" if has_hints else "\n[limits]\nhint_bytes = 0\n")
     seconds = lasting(4, soak_s=300)

@@ -87,6 +87,7 @@ def test_conflict_is_not_settled_while_a_replica_is_down(cluster: Cluster) -> No
         assert db.get("k") == b"right"
 
 
+@pytest.mark.long
 def test_conflict_log_entries_survive_the_removal_of_their_node() -> None:
     single = "[keyspace.single]\nn = 1\nr = 1\nw = 1\n"
     keys = [f"k{number}" for number in range(64)]

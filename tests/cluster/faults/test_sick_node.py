@@ -31,12 +31,18 @@ pytestmark = pytest.mark.slow
 
 _LIMITS = f"timeout_ms = {1_000 * TIMEOUT_S}"
 _WITHIN_S = 180
-_IN_CI = (("stalled_syncs", 3), ("frozen", 3), ("full_disk", 5))
+_IN_CI = ("stalled_syncs", 3)
+_IN_LONG_TIER = (("frozen", 3), ("full_disk", 5))
 _ROWS = [
-    pytest.param(name, nodes, marks=[pytest.mark.root] if sickness.has_small_disk else [])
+    pytest.param(
+        name,
+        nodes,
+        marks=([pytest.mark.root] if sickness.has_small_disk else [])
+        + ([pytest.mark.long] if (name, nodes) in _IN_LONG_TIER else []),
+    )
     for name, sickness in SICKNESSES.items()
     for nodes in (3, 5)
-    if is_soak() or (name, nodes) in _IN_CI
+    if is_soak() or (name, nodes) in (_IN_CI, *_IN_LONG_TIER)
 ]
 _AT_HOME = {"typed keys", "Redis types", "Redis lists", "Redis transactions", "Redis blocking pops"}
 """The calls that push to a list or a stream, which cannot be repeated. A push that is in flight at

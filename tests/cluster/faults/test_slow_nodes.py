@@ -32,6 +32,7 @@ _TIMEOUT_S = 10.0
 # ---- a slow disk ---------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_no_request_waits_for_a_single_slow_disk() -> None:
     # In CI a sync takes longer than the client's timeout, so an operation that waits for it fails.
     delay_ms = 300 if is_soak() else 1_000 * (_TIMEOUT_S + 2)
@@ -105,6 +106,7 @@ def test_a_stalled_disk_delays_a_new_topology_without_freezing_the_node() -> Non
 # ---- a paused node -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_strict_quorum_operations_stay_fresh_and_fast_while_a_node_is_paused() -> None:
     pauses = [(0.5, 3.0)] if not is_soak() else [(20.0, 5.0), (35.0, 30.0), (75.0, 60.0)]
     load = Load(

@@ -111,6 +111,7 @@ def test_a_node_that_has_lost_its_disk_or_its_store_refills(operator, lost):
     operator.check_replica("n2")
 
 
+@pytest.mark.long
 def test_an_old_data_directory_is_restored_in_place_and_then_elsewhere(operator):
     machine = operator.root / "n2"
     operator.stop("n2")

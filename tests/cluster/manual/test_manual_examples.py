@@ -82,6 +82,7 @@ def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypa
                 each.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("page", "default_file", "expected_files"),
     [

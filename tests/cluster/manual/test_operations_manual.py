@@ -28,6 +28,7 @@ def operator(tmp_path_factory):
         yield made
 
 
+@pytest.mark.long
 def test_the_data_commands_of_the_cli_guide(operator):
     page = blocks("use/cli.md")
     (operator.home / "airports.csv").write_text("iata,name\nOSL,Oslo\n")

@@ -108,6 +108,7 @@ def test_a_region_is_added_and_removed_and_lost_nodes_are_replaced(operator):
     check(operator, n1="eu", n5="eu")
 
 
+@pytest.mark.long
 def test_a_node_that_is_listed_by_hand_joins_only_its_own_region(operator):
     file = operator.home / "cluster.toml"
     entry = '  { id = "n4", address = "10.0.0.4:7001", region = "us", rack = "b" },\n]\n[cluster]'

@@ -61,6 +61,7 @@ def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster, monkeypatc
         db.create_keyspace("carts")
 
 
+@pytest.mark.long
 def test_every_report_names_recover_after_one_of_two_members_lost_its_disk(cluster):
     nodes = cluster(settings=NO_SUSPICION)
     with nodes.client("n2") as db:

@@ -164,7 +164,6 @@ def make_files(directory: Path) -> Path:
 *EARLIER, LATEST = RELEASES
 
 
-@pytest.mark.long
 def test_the_latest_release_is_upgraded_on_separate_machines(trees: Trees, tmp_path: Path) -> None:
     """The steps are those of docs/operate/upgrades.md, on a cluster without TLS."""
     release, old, files = RELEASES[LATEST], trees(LATEST), make_files(tmp_path / "files")
@@ -271,6 +270,7 @@ def test_an_upgraded_cluster_is_regrouped_grown_and_shrunk_with_a_node_killed_in
 # ---- 0.1.0 --------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees: Trees) -> None:
     nodes = released("0.1.0")
     directory = nodes.local.directory
@@ -439,6 +439,7 @@ def test_a_backup_and_exports_of_a_release_restore_into_a_new_cluster(
     run_today(imported, "verify", files)
 
 
+@pytest.mark.long
 def test_membership_changes_work_before_during_and_after_an_upgrade_from_0_2_0(
     released: Released, trees: Trees
 ) -> None:
@@ -574,6 +575,7 @@ def upgrade_with_missed_writes(nodes: Nodes, name: str, db: kvclient.Client) -> 
     return missed
 
 
+@pytest.mark.long
 def test_an_upgrade_in_ascending_order_repairs_a_large_collection_at_every_step(large) -> None:
     nodes, db, entries = large
     for name in ("n1", "n2", "n3"):
@@ -737,6 +739,7 @@ def working_redis_clients(workers: dict[str, RedisWorker]) -> Iterator[None]:
         job.result()
 
 
+@pytest.mark.long
 def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_after_it(
     released: Released,
 ) -> None:
@@ -769,6 +772,7 @@ def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_af
     assert_no_node_crashed(nodes)
 
 
+@pytest.mark.long
 def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
     released: Released, tmp_path: Path
 ) -> None:
@@ -805,6 +809,7 @@ def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
     assert_no_node_crashed(nodes, ["n1", "n2"])
 
 
+@pytest.mark.long
 def test_a_cluster_that_was_refused_a_feed_during_its_upgrade_can_return_to_0_3_0(
     released: Released, trees: Trees
 ) -> None:
@@ -830,6 +835,7 @@ def test_a_cluster_that_was_refused_a_feed_during_its_upgrade_can_return_to_0_3_
     assert_no_node_crashed(nodes)
 
 
+@pytest.mark.long
 def test_an_upgraded_cluster_gains_a_region_while_clients_of_0_3_0_work(
     released: Released, trees: Trees
 ) -> None:

@@ -104,6 +104,7 @@ def degraded(tmp_path):
         yield nodes
 
 
+@pytest.mark.long
 def test_all_keys_a_conflict_and_odd_names_are_browsed_while_a_node_is_down(degraded):
     with Browser() as browser:
         browser.show(f"http://{http_address(degraded.node('n1').address)}/keys.html")

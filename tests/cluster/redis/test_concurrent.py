@@ -19,7 +19,6 @@ from tests.differential.wire import Connection, Reply, redis_server
 from tests.support.measurements import report_measurements
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
-from tests.support.tiers import long_except
 
 needs_redis = pytest.mark.skipif(
     shutil.which("redis-server") is None,
@@ -28,10 +27,8 @@ needs_redis = pytest.mark.skipif(
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3_600), needs_redis]
 
 
-@pytest.mark.parametrize(
-    "scenario",
-    long_except(SCENARIOS, "dead"),
-)
+@pytest.mark.long
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_concurrent_commands_get_results_that_redis_could_give(scenario, tmp_path):
     """The scenarios play consecutive parts of one sequence, so together they meet every subject."""
     # Each of four scenarios plays a quarter. The number is even, because "joining" halves it.

@@ -58,11 +58,14 @@ def test_reading_and_deleting_a_list_takes_each_pushed_item_once(clients, thread
 
 @pytest.mark.parametrize(
     ("offer", "claim"),
-    [
-        ("SREM seen {}", "SADD seen {}"),
+    long_except(
+        [
+            ("SREM seen {}", "SADD seen {}"),
+            ("ZADD jobs 1 {}", "ZREM jobs {}"),
+            ("SET token:{} 1", "DEL token:{}"),
+        ],
         ("ZADD jobs 1 {}", "ZREM jobs {}"),
-        ("SET token:{} 1", "DEL token:{}"),
-    ],
+    ),
 )
 def test_exactly_one_client_wins_a_claim(clients, threads, offer, claim):
     for number in range(40):
@@ -71,6 +74,7 @@ def test_exactly_one_client_wins_a_claim(clients, threads, offer, claim):
         assert sorted(each.result() for each in claims) == [0, 0, 0, 0, 0, 1]
 
 
+@pytest.mark.long
 def test_an_increment_keeps_the_ttl_that_another_client_sets_at_the_same_time(clients, threads):
     for number in range(200):
         key, (first, second, third) = f"window:{number}", clients[number % 3 :][:3]

@@ -36,6 +36,7 @@ def test_celery_runs_a_task_and_a_chord_and_answers_a_broadcast(trio, tmp_path):
         programs.run(programs.text("order.py") + ping)
 
 
+@pytest.mark.long
 def test_rq_runs_dependent_retried_and_scheduled_jobs(trio, tmp_path):
     programs = Programs(trio, tmp_path)
     checks = """

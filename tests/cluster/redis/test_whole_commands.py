@@ -16,7 +16,6 @@ from tests.support.clients.resp import Error, RespClient
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import NO_SUSPICION, until, wait_for_topology
 from tests.support.scale import scaled
-from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -115,6 +114,7 @@ def test_a_keyspace_fills_up(survivors, names):
         assert len(typed) == 0
 
 
+@pytest.mark.long
 def test_nodes_in_memory_fill_up(cluster):
     nodes = cluster(3, settings=f"{PATIENT}memory_store_bytes = {6_000_000 * SCALE}\n")
     with ExitStack() as stack:
@@ -134,9 +134,10 @@ def test_commands_that_outgrow_the_memory_finish(cluster):
         assert in_parallel(connect(stack, nodes, "n1 n2 n3", 0)[:3], work)["applied"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("names", "is_isolated"),
-    long_except([("n1 n2 n3", True), ("n1 n2 n3", False), ("n1 n2", False)], ("n1 n2 n3", True)),
+    [("n1 n2 n3", True), ("n1 n2 n3", False), ("n1 n2", False)],
 )
 def test_hashes_are_evicted_whole(survivors, names, is_isolated):
     settings = {"max_bytes": 40_000 * SCALE, "evict": "lru", "isolate_commands": is_isolated}
@@ -164,6 +165,7 @@ def test_hashes_are_evicted_whole(survivors, names, is_isolated):
     report_measurements("whole commands in a cache", **counts)
 
 
+@pytest.mark.long
 @WITH_AND_WITHOUT_N3
 def test_keys_expire_between_transactions(survivors, names):
     keyspace = create(survivors, names, f"expiring{len(names)}")

@@ -27,6 +27,7 @@ from tests.support.clients import raw_callers as raw
 from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
 from tests.support.processes.commands import certs
 from tests.support.processes.growth import MEMORY_BOUND, THREADS_BOUND, growth_of
+from tests.support.tiers import long_except
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads a node's memory from /proc")
 pytestmark = [pytest.mark.slow, needs_linux]
@@ -131,6 +132,7 @@ def test_the_right_password_is_refused_behind_24_parallel_guesses(cluster):
         assert db.get("guessed") is None
 
 
+@pytest.mark.long
 def test_guesses_on_another_connection_do_not_break_an_authenticated_one(cluster):
     def on_new_connection(password: str) -> str:
         with channel_to(cluster) as other:
@@ -218,7 +220,7 @@ def test_500_misbehaving_connections_stay_within_bounds_and_do_not_disturb_clien
     assert growth.threads <= THREADS_BOUND
 
 
-@pytest.mark.parametrize("is_single", [True, False])
+@pytest.mark.parametrize("is_single", long_except([True, False], False))
 def test_unfinished_messages_of_authenticated_clients_are_bounded_in_total(cluster, is_single):
     """Together they send 320 MiB, and `clients_bytes` is 64 MiB."""
     admin = Target(cluster.node("n1").port, TLS.of(certs(cluster)).context())

@@ -200,6 +200,7 @@ def test_users_survive_a_restart_of_every_node(secured):
     assert "reader" in command(secured, "user", "list")[1]
 
 
+@pytest.mark.long
 def test_changing_users_under_load_does_not_affect_open_connections(secured):
     failed: list[BaseException] = []
     done, over = [0], threading.Event()

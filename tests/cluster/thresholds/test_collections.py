@@ -11,6 +11,7 @@ from kvnode.core.jobs.antientropy.range_cursor import FEW
 from tests.support import measurements
 from tests.support.processes.outages import NO_SUSPICION, Recovery, rig_for
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +26,9 @@ def entries(numbers: range) -> dict[bytes, bytes]:
 
 @pytest.mark.timeout(scaled(240, soak=3_600))
 @pytest.mark.parametrize(
-    "recovery", [Recovery.ANTI_ENTROPY, Recovery.WIPE], ids=["killed", "wiped"]
+    "recovery",
+    long_except([Recovery.ANTI_ENTROPY, Recovery.WIPE], Recovery.ANTI_ENTROPY),
+    ids=["killed", "wiped"],
 )
 def test_a_restarted_node_catches_up_on_a_large_collection(
     tmp_path: Path, recovery: Recovery

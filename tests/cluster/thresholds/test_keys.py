@@ -179,6 +179,7 @@ def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_chan
         rig.stop_and_check_replicas()
 
 
+@pytest.mark.long
 def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_path: Path) -> None:
     kept, chunks, chunk_entries, pages = 2, 4, 32, 2
     lowered = {
@@ -203,6 +204,7 @@ def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_p
         rig.stop_and_check_replicas()
 
 
+@pytest.mark.long
 def test_writes_beyond_the_limits_of_hints_arrive_by_anti_entropy(tmp_path: Path) -> None:
     value, fitting, remembered = bytes(1_000), 400, 16
     limits = BRISK | {"hint_bytes": fitting * len(value)}
@@ -296,6 +298,7 @@ def test_the_scrub_repairs_more_damaged_records_than_a_node_remembers(tmp_path: 
         rig.stop_and_check_replicas()
 
 
+@pytest.mark.long
 def test_a_session_with_more_keys_than_it_tracks_reads_its_writes(tmp_path: Path) -> None:
     count = BOUNDS.session_keys + 100
     with rig_for(tmp_path, Recovery.WIPE) as rig:

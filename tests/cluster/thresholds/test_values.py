@@ -25,6 +25,7 @@ from tests.support.processes.commands import run
 from tests.support.processes.outages import BRISK, VICTIM, Recovery, Rig, rig_for
 from tests.support.scale import scaled
 from tests.support.stores import chunks_held, chunks_needed, opened
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +58,9 @@ def check_chunks(rig: Rig) -> None:
         assert chunks_held(engine) == chunks_needed(engine) != []
 
 
-@pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
+@pytest.mark.parametrize(
+    "recovery", long_except(Recovery, Recovery.WIPE), ids=lambda recovery: recovery.value
+)
 def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: Recovery) -> None:
     chance = random.Random(1)
     with rig_for(tmp_path, recovery) as rig:

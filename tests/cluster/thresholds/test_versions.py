@@ -189,6 +189,7 @@ def count_briefly(rig: Rig, node: str, keys: list[bytes]) -> None:
         keys, life_ms = [keys[failure.id - 1] for failure in failures], 2 * life_ms
 
 
+@pytest.mark.long
 @EACH_RECOVERY
 def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
     tmp_path: Path, recovery: Recovery
@@ -244,6 +245,7 @@ def test_expired_and_deleted_counters_leave_no_record_and_their_keys_can_be_lock
         assert all(len([*rig.stored(node, Family.RECORDS)]) == 2 for node in rig.cluster.ids)
 
 
+@pytest.mark.long
 def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
     tmp_path: Path,
 ) -> None:
@@ -304,6 +306,7 @@ def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
         rig.stop_and_check_replicas()
 
 
+@pytest.mark.long
 def test_a_restarted_node_catches_up_after_the_bookkeeping_of_the_others_overflowed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

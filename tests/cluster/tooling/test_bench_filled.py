@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 KEYS = 5_000
 
 
+@pytest.mark.long
 def test_nodes_serve_directly_filled_stores_and_need_no_repair() -> None:
     with tempfile.TemporaryDirectory() as folder, closing(Ports(3)) as ports:
         settings = configured(3, ports.numbers[0], Durability.FSYNC)

@@ -11,6 +11,8 @@ from tests.sim.bugs.planted import Mutant, Place, everywhere, noted, planted
 from tests.sim.bugs.registry import HISTORIES, MUTANTS, SEEDED
 from tests.sim.mutants import SEEDS, hunt
 
+pytestmark = pytest.mark.slow
+
 
 def values(places: list[Place]) -> list[object]:
     return [vars(owner).get(name) for owner, name, _ in places]
@@ -61,14 +63,13 @@ def test_mutant_that_replaces_a_non_function_is_always_relevant() -> None:
 HARMLESS = Mutant("harmless", "nothing", lambda: [(WriteOp, "uncertain", WriteOp.uncertain)])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_mutant_that_breaks_nothing_is_not_found() -> None:
     found = hunt(HARMLESS, [4, 77])  # only the first plan calls the patched code
     assert (found.seeds, found.seed, found.unsound) == (2, None, ())
     assert "not found" in found.row
 
 
-@pytest.mark.slow
 def test_plan_that_fails_without_the_mutant_does_not_count_as_finding_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -78,7 +79,7 @@ def test_plan_that_fails_without_the_mutant_does_not_count_as_finding_it(
     assert found.unsound != ()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_mutant_that_is_not_found_fails_the_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -609,6 +609,7 @@ def test_regression_scenario_passes(scenario: Scenario, seed: int) -> None:
     scenario(seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", BEFORE, ids=lambda each: each.__name__)
 def test_regression_scenario_fails_when_its_fix_is_reverted(scenario: Scenario, seed: int) -> None:
     bug = Mutant(scenario.__name__, "as before its fix", BEFORE[scenario])

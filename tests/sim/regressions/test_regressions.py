@@ -224,6 +224,7 @@ BEFORE: dict[str, Callable[[], Sequence[Place]]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
 def test_regression_plan_fails_when_its_fix_is_reverted(path: Path) -> None:
     plan = Plan.from_json(path.read_text())

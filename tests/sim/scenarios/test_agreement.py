@@ -11,6 +11,8 @@ from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.storage.port import Position
 from tests.sim.scenarios.clusters import S, epochs, idle_cluster_of
 
+pytestmark = pytest.mark.slow
+
 CARTS = CreateKeyspace("carts", {})
 
 
@@ -37,7 +39,6 @@ def test_topology_changes_with_a_minority_down_which_catches_up_on_restart(
     assert epochs(cluster) == {2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [0, 1, 2, 3, 5, 8, 13])
 def test_change_retried_after_its_proposer_is_killed_is_applied_once(
     seed: int, after_ms: int
@@ -83,7 +84,6 @@ def test_node_exits_if_it_cannot_sync_a_decided_topology(
     assert host.why_ended.startswith("StorageFenced")
 
 
-@pytest.mark.slow
 def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     cluster = idle_cluster_of(seed)
     host = cluster.hosts[3]
@@ -103,7 +103,6 @@ def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
 
 
-@pytest.mark.slow
 def test_dropped_and_recreated_keyspace_gets_a_new_generation(seed: int) -> None:
     cluster = idle_cluster_of(seed)
     for number, change in enumerate((CARTS, DropKeyspace("carts"), CARTS)):

@@ -18,6 +18,7 @@ from tests.sim.checks.history import OK
 from tests.sim.scenarios.clusters import until
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -91,6 +92,7 @@ def check_well(cluster: Cluster) -> None:
     end_well(cluster, [(keyspace.name, key) for keyspace in cluster.keyspaces for key in KEYS])
 
 
+@pytest.mark.long
 def test_replication_factor_is_raised_and_lowered_under_load(seed: int) -> None:
     cluster = filled(seed)
     for n, quorum in ((5, 3), (2, 2), (4, 3)):
@@ -159,6 +161,7 @@ def test_lowering_n_loses_nothing_when_a_remaining_replica_is_wiped(
     check_well(cluster)
 
 
+@pytest.mark.long
 def test_cancelling_and_repeating_a_change_of_n_leaves_no_stale_data(seed: int) -> None:
     cluster = filled(seed, DEFAULT, ONE)
     for _ in range(3):
@@ -186,7 +189,7 @@ def test_two_nodes_keep_serving_and_lower_n_after_the_third_is_lost(seed: int) -
     check_well(cluster)
 
 
-@pytest.mark.parametrize(("before", "after"), [(3, 5), (5, 3)])
+@pytest.mark.parametrize(("before", "after"), long_except([(3, 5), (5, 3)], (5, 3)))
 def test_node_that_was_down_during_a_change_of_n_catches_up(
     seed: int, before: int, after: int
 ) -> None:

@@ -139,6 +139,7 @@ def test_delayed_anti_entropy_repair_does_not_undo_a_newer_write(seed: int) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_value_deleted_while_a_replica_was_down_stays_deleted_and_is_reaped(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)

@@ -40,6 +40,7 @@ from tests.sim.scenarios.clusters import (
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
+from tests.support.tiers import long_except
 
 QUIET = Limits(exchange_interval_ms=86_400_000)
 """Limits that effectively disable anti-entropy, so that a stale replica stays stale."""
@@ -308,7 +309,7 @@ def test_wrong_clock_breaks_no_causal_order_and_does_not_advance_other_clocks(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ahead_ms", [50_000, 300_000])
+@pytest.mark.parametrize("ahead_ms", long_except([50_000, 300_000], 300_000))
 def test_puts_and_deletes_win_over_future_timestamps_after_clocks_are_corrected(
     seed: int, ahead_ms: int
 ) -> None:

@@ -36,6 +36,8 @@ from tests.sim.world.cluster import Cluster
 from tests.sim.world.conditional_calls import start_call
 from tests.sim.world.keys import storage_key
 
+pytestmark = pytest.mark.slow
+
 CREATE = ConditionalRequest(Action.PUT, Condition.ABSENT, b"x")
 DELETE = ConditionalRequest(Action.DELETE, Condition.PRESENT)
 ITEM = Operation(id="o", at_us=0, client=0, kind="", keyspace="default", key=KEY.decode())
@@ -59,7 +61,6 @@ def test_every_kind_of_operation_succeeds_in_a_healthy_cluster(kind):
     stage.check()
 
 
-@pytest.mark.slow
 def test_busy_lock_delays_neither_a_wiped_replica_nor_reaping_in_its_partition():
     stage = ConditionalStage()
     stage.allow(is_repair)
@@ -82,7 +83,6 @@ def test_busy_lock_delays_neither_a_wiped_replica_nor_reaping_in_its_partition()
     stage.check()
 
 
-@pytest.mark.slow
 def test_tombstone_that_is_never_reaped_is_a_violation(monkeypatch):
     monkeypatch.setattr(ReapProof, "has_closed", lambda *_: False)
     monkeypatch.setattr(healing, "_WAIT_US", 5 * SECOND_US)
@@ -93,7 +93,6 @@ def test_tombstone_that_is_never_reaped_is_a_violation(monkeypatch):
         workloads_on(stage).check_healed(stage.client(*stage.nodes))
 
 
-@pytest.mark.slow
 def test_promise_without_any_conditional_call_is_a_violation():
     cluster = Cluster(1, nodes=3)
     cluster.hosts[1].incarnation.replica.marks.raise_promise(0, make_ballot(1, 1, 1), 0)
@@ -103,7 +102,6 @@ def test_promise_without_any_conditional_call_is_a_violation():
 
 
 @pytest.mark.parametrize("value", [b"x", b"never written"])
-@pytest.mark.slow
 def test_plain_get_of_a_deleted_or_unwritten_value_is_a_violation(value):
     stage = ConditionalStage()
     for request in (CREATE, DELETE):
@@ -137,7 +135,6 @@ def read_replaced_value(stage, key, version, monkeypatch):
         ("is stored as a hint", True, True),
     ],
 )
-@pytest.mark.slow
 def test_missed_plain_put_is_excused_only_if_it_met_a_failure_or_overlapped_a_call(
     put, has_faults, is_excused, monkeypatch
 ):
@@ -167,7 +164,6 @@ def test_missed_plain_put_is_excused_only_if_it_met_a_failure_or_overlapped_a_ca
             read_replaced_value(stage, key, version, monkeypatch)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "is_before_rollback", "is_excused"),
     [(KEY, False, True), (KEY, True, False), (NEIGHBOUR, False, False)],
@@ -205,7 +201,6 @@ def test_undetected_rollback_excuses_only_later_calls_on_the_keys_that_the_node_
             stage.check()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_witness_reachable", [False, True])
 def test_restored_replica_loses_a_write_only_if_no_peer_notices(is_witness_reachable):
     stage = ConditionalStage()
@@ -229,7 +224,6 @@ def test_restored_replica_loses_a_write_only_if_no_peer_notices(is_witness_reach
     assert (Excuse.UNDETECTED_ROLLBACK in world.watch.excuses.used) != is_witness_reachable
 
 
-@pytest.mark.slow
 def test_tombstone_may_stay_if_an_earlier_proposal_was_lost_with_its_proposer():
     stage = ConditionalStage()
     a = stage.nodes[0]

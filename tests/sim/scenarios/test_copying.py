@@ -13,7 +13,6 @@ from tests.sim.checks.healing import end_well
 from tests.sim.world import cluster as world
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
-from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +20,8 @@ S = 1_000_000
 KEYS = [b"%d" % number for number in range(240)]
 
 
-@pytest.mark.parametrize("slice_", long_except([512, 16], 16))
+@pytest.mark.long
+@pytest.mark.parametrize("slice_", [512, 16])
 def test_wiped_node_is_refilled_by_streaming_while_clients_write(
     seed: int, slice_: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +79,7 @@ def test_streaming_is_throttled_when_the_source_nodes_serve_clients(
     assert sum(paced) > len(paced) // 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_peer_down", [False, True])
 def test_wiped_node_yields_to_clients_unless_reads_may_depend_on_it(
     seed: int, is_peer_down: bool, monkeypatch: pytest.MonkeyPatch

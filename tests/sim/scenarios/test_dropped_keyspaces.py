@@ -104,6 +104,7 @@ def test_hash_trees_stay_correct_on_a_node_that_learns_of_an_alter_and_a_drop_at
     assert remains(cluster) == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "meanwhile", [SetNode("n4", None, None, 0.0), AlterKeyspace(EXTRA, {"n": 4})]
 )

@@ -12,6 +12,7 @@ from tests.sim.checks.checker import OK
 from tests.sim.scenarios.clusters import KEY, NAME, cluster_of, held, sloppy_cluster_of, values
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +60,7 @@ def test_two_attempts_of_one_put_are_read_as_one_value(seed: int) -> None:
     assert Client(cluster, 1).get(KEY, at=a, r=3).values == {b"old"}
 
 
-@pytest.mark.parametrize("us", [10_000_000, 600_000_000])
+@pytest.mark.parametrize("us", long_except([10_000_000, 600_000_000], 10_000_000))
 def test_client_restored_from_a_memory_snapshot_loses_no_put(seed: int, us: int) -> None:
     cluster = cluster_of(seed)
     client = Client(cluster, 0)

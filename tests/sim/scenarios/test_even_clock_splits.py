@@ -44,6 +44,7 @@ def assert_serves(stage, node, value):
     assert abs(client.engine.clock.wall_ms(client.now_s) - stage.world.wall_ms) < 1_000
 
 
+@pytest.mark.long
 @both_ways
 def test_region_serves_while_the_other_jumps_restarts_and_is_corrected(ahead_ms):
     stage = RegionStage(1)

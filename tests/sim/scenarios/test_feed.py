@@ -58,6 +58,7 @@ def test_cursor_moves_from_node_to_node_with_kills_between_and_during_pages():
     assert len(stage.view.latest) == 21
 
 
+@pytest.mark.long
 def test_running_consumer_survives_two_joins_and_two_departures_at_once_under_load():
     stage = FeedStage(nodes=5)
     client, numbers = stage.client(*stage.nodes), count()
@@ -76,6 +77,7 @@ def test_running_consumer_survives_two_joins_and_two_departures_at_once_under_lo
     check_without_expiry(stage)
 
 
+@pytest.mark.long
 def test_stopped_consumer_survives_the_replacement_of_every_node_twice():
     stage = FeedStage()
     stage.put(b"unread")
@@ -88,6 +90,7 @@ def test_stopped_consumer_survives_the_replacement_of_every_node_twice():
     assert [change.state.value for change in stage.view.latest.values()] == [b"unread"] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["wipe", "kill"])
 def test_stopped_consumer_survives_two_removals_and_the_loss_of_an_heir(fault):
     stage = FeedStage(nodes=5)

@@ -15,6 +15,7 @@ from tests.sim.scenarios.clusters import kept_for, pending, sloppy_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.clocks import uncorrected_clocks
 from tests.sim.world.cluster import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -27,6 +28,7 @@ def held(cluster: Cluster, node: NodeNumber, name: StorageKey) -> Record:
     return decode(name, data) if data else EMPTY
 
 
+@pytest.mark.long
 @uncorrected_clocks
 def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None:
     """Fallback nodes hold an old put for two replicas, which end up with it and the delete.
@@ -76,7 +78,9 @@ def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None
     assert (read.outcome, read.value) == (OK, None)
 
 
-@pytest.mark.parametrize("ttl_s", [0, 35, 80, 300], ids=["deleted", "over", "expired", "alive"])
+@pytest.mark.parametrize(
+    "ttl_s", long_except([0, 35, 80, 300], 0, 300), ids=["deleted", "over", "expired", "alive"]
+)
 def test_write_older_than_a_reaped_delete_is_removed_only_with_proof_or_as_superseded(
     seed: int, ttl_s: int
 ) -> None:

@@ -15,6 +15,7 @@ from tests.support.seeds import derive, run_seed
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", range(scaled(1, soak=100)))
 def test_random_plan_with_groups_breaks_no_invariant(number):
     seed = GROUP_SEEDS + derive(run_seed(), "group plans") % (1 << 32) + number

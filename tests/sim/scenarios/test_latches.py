@@ -7,11 +7,13 @@ from kvnode.redis.typed.homes import replicas_of
 from kvnode.runtime.clients.requests import ConditionalCall
 from tests.sim.scenarios.typed_stage import KEY, TypedStage, is_member_write, staging
 from tests.sim.workloads.latch_workload import SECOND_US, LatchWorkload
+from tests.support.tiers import long_except
+
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
-@pytest.mark.parametrize("part_size", [2, requester.PART_LATCHES_MAX])
+@pytest.mark.parametrize("part_size", long_except([2, requester.PART_LATCHES_MAX], 2))
 def test_latches_exclude_make_progress_and_do_not_leak(seed, nodes, part_size, monkeypatch):
     monkeypatch.setattr(requester, "PART_LATCHES_MAX", part_size)
     workload = LatchWorkload(seed, nodes)
@@ -91,7 +93,6 @@ def test_running_command_replaces_the_latch_that_a_restarted_replica_has_forgott
     assert (first.reply, second.reply) == (1, 0)
 
 
-@pytest.mark.slow
 def test_both_sides_of_a_partition_write_and_only_the_minority_reports_it(caplog):
     with staging():
         stage = TypedStage(nodes=5, isolates=True)

@@ -14,7 +14,6 @@ from tests.sim.scenarios.clusters import KEY, MS, NAME, S, idle_cluster_of, peer
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
-from tests.support.tiers import long_except
 
 MINUTE_US = 60 * S
 
@@ -126,6 +125,7 @@ def test_all_nodes_are_marked_up_within_a_second_after_a_partition_heals(seed: i
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_one_way_cut_under_load_marks_the_peer_down_once_and_fails_no_write(seed: int) -> None:
     cluster = idle_cluster_of(seed)
     clients = [Client(cluster, number) for number in range(3)]
@@ -141,7 +141,8 @@ def test_one_way_cut_under_load_marks_the_peer_down_once_and_fails_no_write(seed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("drops", long_except([0.05, 0.2], 0.2))
+@pytest.mark.long
+@pytest.mark.parametrize("drops", [0.05, 0.2])
 def test_lossy_links_change_a_peer_state_at_most_three_times_a_minute(
     rng: random.Random, drops: float
 ) -> None:

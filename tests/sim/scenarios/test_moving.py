@@ -133,6 +133,7 @@ def test_hints_reach_the_new_replicas_after_rebalancing(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.long
 def test_no_operation_fails_during_repeated_rebalancing(seed: int) -> None:
     cluster = filled(seed)
     client, chance = Client(cluster, 1), cluster.chance("moving")

@@ -20,6 +20,8 @@ from tests.sim.world.cluster import Cluster
 from tests.support import measurements
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.slow
+
 PUTS = 10
 """The number of puts for each node."""
 
@@ -56,7 +58,7 @@ def traffic(seed, nodes):
     return idle, (sum(frames) - idle * nodes * (cluster.now_us - began_us) / S) / puts
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_traffic_per_node_does_not_grow_with_the_cluster(seed, monkeypatch):
     monkeypatch.setattr(world, "PARTITIONS", scaled(64, soak=256))
@@ -82,7 +84,7 @@ def test_frozen_node_is_down_for_its_group_in_a_second_and_for_all_soon_after(se
     assert cluster.run(2 * S, until=lambda: not down(cluster))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_group_that_is_cut_off_as_a_whole_is_down_for_all_within_seconds(seed):
     cluster = idle_cluster(seed, nodes=24)
     outside = strangers_of(cluster, 1)
@@ -93,7 +95,6 @@ def test_group_that_is_cut_off_as_a_whole_is_down_for_all_within_seconds(seed):
     assert down(cluster) == pairs | {(b, a) for a, b in pairs}
 
 
-@pytest.mark.slow
 def test_report_of_a_silent_peer_alone_marks_it_down_nowhere_else(seed):
     cluster = idle_cluster(seed)
     partner, since_us = min(partners_of(cluster.topology, 1)), cluster.now_us
@@ -103,7 +104,6 @@ def test_report_of_a_silent_peer_alone_marks_it_down_nowhere_else(seed):
     assert changed == {(1, partner), (partner, 1)}
 
 
-@pytest.mark.slow
 def test_cut_between_two_quiet_peers_is_found_in_turn(seed):
     cluster = idle_cluster(seed)
     other = strangers_of(cluster, 1)[-1]
@@ -112,7 +112,6 @@ def test_cut_between_two_quiet_peers_is_found_in_turn(seed):
     assert down(cluster) == {(1, other), (other, 1)}
 
 
-@pytest.mark.slow
 def test_frozen_quiet_peer_is_suspected_as_soon_as_any_peer_that_has_a_request(seed):
     cluster = idle_cluster(seed)
     owner = cluster.owners(NAME)[0]
@@ -123,7 +122,6 @@ def test_frozen_quiet_peer_is_suspected_as_soon_as_any_peer_that_has_a_request(s
     assert peer_states(cluster)[coordinator, owner] is PeerState.SILENT
 
 
-@pytest.mark.slow
 def test_peer_is_watched_only_while_it_is_in_use(seed):
     cluster = idle_cluster(seed)
     owners = set(cluster.owners(NAME))
@@ -135,7 +133,6 @@ def test_peer_is_watched_only_while_it_is_in_use(seed):
     assert cluster.run(500 * MS, until=lambda: owners.isdisjoint(watched))
 
 
-@pytest.mark.slow
 def test_latch_at_a_quiet_peer_outlasts_the_silence_timeout(seed):
     cluster = idle_cluster(seed)
     node, since_us = strangers_of(cluster, cluster.topology.owner_numbers[0][0])[0], cluster.now_us
@@ -146,7 +143,6 @@ def test_latch_at_a_quiet_peer_outlasts_the_silence_timeout(seed):
     assert [change for change in cluster.changes if change[0] > since_us] == []
 
 
-@pytest.mark.slow
 def test_peers_of_an_earlier_release_all_get_regular_heartbeats(seed, monkeypatch):
     monkeypatch.setattr("kvnode.runtime.peers.link.level_of", lambda _: FeatureLevel.V0_4)
     cluster = idle_cluster(seed)
@@ -163,7 +159,7 @@ def test_node_watches_few_of_its_partners_in_other_regions(monkeypatch):
     assert {2, 3} <= constantly_watched(topology, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_all_members_learn_of_a_large_change_in_disk_usage_in_one_period(seed):
     cluster = idle_cluster(seed, nodes=24)
     cluster.hosts[1].incarnation.rebalancer.disk_usage = lambda: DiskUsage(1 << 30, 1 << 30)
@@ -172,7 +168,7 @@ def test_all_members_learn_of_a_large_change_in_disk_usage_in_one_period(seed):
         assert host.incarnation.rebalancer.view.statuses[1].bytes == 1 << 30
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_reaping_asks_no_more_members_per_second_in_a_larger_cluster(seed, monkeypatch):
     cluster, passes = idle_cluster(seed, nodes=24), []
     reaper = cluster.hosts[1].incarnation.background.reaper
@@ -183,7 +179,6 @@ def test_reaping_asks_no_more_members_per_second_in_a_larger_cluster(seed, monke
     assert 0 < 23 * len(passes) / 15 <= 8
 
 
-@pytest.mark.slow
 def test_all_nodes_soon_know_of_a_wrong_clock_and_of_its_correction(seed):
     cluster = idle_cluster(seed, nodes=24)
     for ahead_ms, wrong in ((3_600_000, {1}), (0, set())):
@@ -192,7 +187,6 @@ def test_all_nodes_soon_know_of_a_wrong_clock_and_of_its_correction(seed):
         assert all(host.incarnation.skews.wrong == wrong for host in cluster.hosts.values())
 
 
-@pytest.mark.slow
 def test_no_clock_stays_wrong_or_corrected_when_all_jump_together(seed):
     cluster = idle_cluster(seed, nodes=24)
     for ahead_ms in (5_000, 3_600_000):
@@ -203,7 +197,6 @@ def test_no_clock_stays_wrong_or_corrected_when_all_jump_together(seed):
             assert (host.incarnation.skews.wrong, host.correction_ms) == (set(), 0)
 
 
-@pytest.mark.slow
 def test_copy_of_a_running_node_is_refused_by_a_quiet_peer_that_cannot_probe_the_original(seed):
     cluster = idle_cluster(seed)
     other = cluster.hosts[strangers_of(cluster, 1)[0]]
@@ -217,7 +210,6 @@ def test_copy_of_a_running_node_is_refused_by_a_quiet_peer_that_cannot_probe_the
     assert other.identity.known_incarnation("n1").incarnation == original
 
 
-@pytest.mark.slow
 def test_idle_node_polls_its_detector_once_per_heartbeat(seed, monkeypatch):
     cluster, polls = idle_cluster(seed), []
     detector = cluster.hosts[1].links.detector

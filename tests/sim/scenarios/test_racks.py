@@ -26,6 +26,7 @@ from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +35,7 @@ TWO = Keyspace(name="default", n=2, r=1, w=2)
 THREE = Keyspace(name="three", sloppy=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", range(scaled(1, soak=100)))
 def test_random_plan_with_racks_breaks_no_invariant(number):
     seed = RACK_SEEDS + derive(run_seed(), "rack plans") % (1 << 32) + number
@@ -74,7 +76,7 @@ def test_rack_change_spreads_the_data_of_the_smaller_keyspace(racks):
     finish(moving(racks), TWO, THREE)
 
 
-@pytest.mark.parametrize("node", [1, 2, 3])
+@pytest.mark.parametrize("node", long_except([1, 2, 3], 1))
 def test_trade_gives_way_to_requests_while_an_owner_is_dead(node):
     cluster = moving("abc")
     assert cluster.topology.promoted(cluster.topology.transfers[0].partition) == (2,)

@@ -52,7 +52,8 @@ from tests.sim.scenarios.clusters import (
 from tests.sim.world.client import DEADLINE_US, Client
 from tests.sim.world.cluster import Cluster
 from tests.support.scale import scaled
-from tests.support.tiers import long_except
+
+pytestmark = pytest.mark.slow
 
 A_WHILE_US = 60_000_000
 NEWEST = Keyspace(name="default", sloppy=False, resolve=Resolve.NEWEST)
@@ -107,7 +108,6 @@ def test_losing_sibling_moves_to_the_conflict_logs_and_reads_are_unchanged(seed:
         )
 
 
-@pytest.mark.slow
 def test_equal_values_with_different_expiry_are_a_conflict_and_one_is_logged(seed: int) -> None:
     """Otherwise an expired duplicate could hide a permanent value forever, with no log entry."""
     cluster = cluster_of(seed)
@@ -124,7 +124,6 @@ def test_equal_values_with_different_expiry_are_a_conflict_and_one_is_logged(see
     assert logged(cluster) == {node: [b"same"] for node in cluster.owners(NAME)}
 
 
-@pytest.mark.slow
 def test_conflicts_restored_from_a_backup_are_acknowledged_only_once_durable(seed: int) -> None:
     cluster, (a, *_) = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
@@ -139,14 +138,12 @@ def test_conflicts_restored_from_a_backup_are_acknowledged_only_once_durable(see
     assert host.entries() == [older, entry]
 
 
-@pytest.mark.slow
 def test_conflict_that_was_never_read_is_resolved_too(seed: int) -> None:
     cluster, _ = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
     assert {node: found for node, found in logged(cluster).items() if found} != {}
 
 
-@pytest.mark.slow
 def test_conflict_stays_open_while_a_replica_is_down(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
@@ -157,7 +154,6 @@ def test_conflict_stays_open_while_a_replica_is_down(seed: int) -> None:
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
 
 
-@pytest.mark.slow
 def test_pruned_sibling_is_not_revived_by_a_late_repair_hint_or_write(seed: int) -> None:
     cluster, owners = conflicted(seed)
     answer(cluster)
@@ -184,7 +180,6 @@ def late_write(cluster: Cluster, state: Record, kind: WriteKind) -> ReplicaWrite
 KINDS = (StateRequest, StateResponse, LogLosers, LoggedResponse, Prune, PrunedResponse)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("keeps", [True, False], ids=["torn log", "lost log"])
 @pytest.mark.parametrize("victim", range(3))
@@ -219,7 +214,6 @@ def nothing_is_lost(cluster: Cluster) -> bool:
     return b"A" in live(cluster) and (b"B" in live(cluster) or times >= cluster.keyspace.w)
 
 
-@pytest.mark.slow
 def test_prune_addressed_to_an_earlier_incarnation_is_ignored(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
@@ -239,7 +233,6 @@ def test_prune_addressed_to_an_earlier_incarnation_is_ignored(seed: int) -> None
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
 
 
-@pytest.mark.slow
 def test_prune_sent_before_the_replicas_changed_is_ignored(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
@@ -266,7 +259,6 @@ def all_settle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Settler, "_is_settler", lambda self, owners: True)
 
 
-@pytest.mark.slow
 def test_several_nodes_resolving_one_conflict_concurrently_is_harmless(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,8 +325,8 @@ def full_answer(cluster: Cluster) -> tuple[bytes | None] | None:
     return (read.value,) if read.outcome == OK else None
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("settlers", long_except(["one settler", "all settle"], "all settle"))
+@pytest.mark.long
+@pytest.mark.parametrize("settlers", ["one settler", "all settle"])
 def test_conflict_resolution_changes_no_read_result_in_random_histories(
     rng: random.Random, settlers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -423,7 +415,6 @@ def newest_conflict(seed: int) -> tuple[Cluster, list[NodeNumber]]:
     return cluster, owners
 
 
-@pytest.mark.slow
 def test_prunes_overtaken_by_a_write_are_ignored(seed: int) -> None:
     cluster, owners = stale_prunes(seed)
     assert answer(cluster) == b"A"
@@ -435,7 +426,6 @@ def test_prunes_overtaken_by_a_write_are_ignored(seed: int) -> None:
 # ---- the conflict log ----------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_conflicts_stay_open_when_the_conflict_log_is_full(seed: int) -> None:
     cluster, owners = conflicted(seed, limits=Limits(conflict_log_bytes=10))
     assert answer(cluster) == b"A"
@@ -444,7 +434,7 @@ def test_conflicts_stay_open_when_the_conflict_log_is_full(seed: int) -> None:
     assert all(settling_of(cluster, node).settled == 0 for node in owners)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_conflict_log_entries_survive_restarts_and_expire_after_their_retention(seed: int) -> None:
     cluster, owners = conflicted(seed, limits=Limits(conflict_log_ms=120_000))
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
@@ -457,7 +447,6 @@ def test_conflict_log_entries_survive_restarts_and_expire_after_their_retention(
     assert not any(logged(cluster).values())
 
 
-@pytest.mark.slow
 def test_conflict_log_survives_the_replacement_of_all_its_replicas(seed: int) -> None:
     cluster, owners = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))

@@ -9,11 +9,15 @@ from tests.sim.workloads.generate import SICKNESS_SEEDS, generate
 from tests.sim.world.sickness import SICKNESSES
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
+IN_CI = (0, 1, 4, 5, 6, 9, 10, 11)
+"""The numbers of the plans that are quickest with the default seed."""
 
-@pytest.mark.parametrize("number", range(len(SICKNESSES) * scaled(1, soak=10)))
+
+@pytest.mark.parametrize("number", long_except(range(len(SICKNESSES) * scaled(1, soak=10)), *IN_CI))
 def test_random_plan_with_a_sick_node_breaks_no_invariant(number):
     seed = SICKNESS_SEEDS + derive(run_seed(), "sickness plans") % (1 << 32) + number
     plan = generate(seed)
@@ -23,7 +27,10 @@ def test_random_plan_with_a_sick_node_breaks_no_invariant(number):
     assert verdict.faults[plan.sickness] == 1
 
 
-@pytest.mark.parametrize("seed", [70046000463, 70046000658, 70046002023, 70046004428, 70047000423])
+@pytest.mark.parametrize(
+    "seed",
+    long_except([70046000463, 70046000658, 70046002023, 70046004428, 70047000423], 70046000658),
+)
 def test_list_commands_avoid_a_home_with_a_lossy_link(seed):
     plan = generate(seed)
     assert (plan.sickness, plan.knobs.get("world redis")) == ("lossy link", 1)

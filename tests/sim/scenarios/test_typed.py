@@ -38,6 +38,7 @@ def test_random_plan_of_typed_keys_breaks_no_invariant(number):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_plan_of_typed_keys_has_the_same_trace_in_every_run():
     plan = generate(TYPED_SEEDS + 1, nodes=3)
     plan = replace(plan, operations=plan.operations[::4])

@@ -10,6 +10,7 @@ from tests.sim.checks.checker import OK
 from tests.sim.scenarios.clusters import KEY, deliver_hints, held, places, sloppy_cluster_of
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +33,7 @@ def have_a_wrong_clock(cluster: Cluster, node: NodeNumber, *, is_cut: bool, us: 
 
 
 @cut_or_not
-@pytest.mark.parametrize("owner", [0, 1, 2])
+@pytest.mark.parametrize("owner", long_except([0, 1, 2], 0))
 def test_clock_that_jumps_ahead_does_not_expire_values_on_other_nodes(
     seed: int, owner: int, is_cut: bool
 ) -> None:

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 BUG = MUTANTS["settling without the fence"]
 
 
+@pytest.mark.long
 def test_writes_race_with_conflict_resolution_only_with_the_rivals_knob() -> None:
     plan = generate(BUG.seed)
     running = Running(plan)
@@ -26,6 +27,7 @@ def test_writes_race_with_conflict_resolution_only_with_the_rivals_knob() -> Non
     assert Running(replace(plan, knobs=others)).rivals is None
 
 
+@pytest.mark.long
 def test_racing_writes_detect_a_prune_without_the_fence() -> None:
     plan = generate(BUG.seed)
     assert run(plan).violation is None

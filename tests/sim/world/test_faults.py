@@ -57,6 +57,7 @@ def state(cluster: Cluster) -> list[tuple[object, ...]]:
     return [*links(cluster), *hosts]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", list(KINDS))
 def test_ended_fault_leaves_links_and_nodes_as_they_were(seed: int, kind: str) -> None:
     cluster, clients, faults = world_of(seed)

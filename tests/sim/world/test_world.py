@@ -50,6 +50,7 @@ def unproven(cluster: Cluster, node: NodeNumber) -> int:
     return len(incarnation.replica.proofs.unproven)
 
 
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_trace_in_any_process(seed: int) -> None:
     traces = set()
     for hash_seed in ("0", "4242"):

@@ -54,6 +54,7 @@ def test_start_command_prints_and_saves_its_results(
     assert json.loads(kept.read_text())["runs"] == [figures | {"nodes": 4}] * 2
 
 
+@pytest.mark.long
 def test_scale_out_command_saves_rates_that_the_page_can_show(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

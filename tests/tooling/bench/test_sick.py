@@ -17,6 +17,7 @@ def test_unknown_store_or_sickness_is_refused(system, name, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_frozen_node_is_compared_with_a_dead_one(tmp_path, monkeypatch):
     monkeypatch.setattr(sick, "_GRACE_S", 0.2)
     [row] = sick.measure(plan(tmp_path), ["kvnode"], ["frozen"])

@@ -21,6 +21,7 @@ from kvnode.redis.execution import dispatch
 from kvnode.redis.execution.table import NO_KEYS, READS, all_commands
 from kvnode.redis.server import connection
 from tests.support.clients.resp import packed
+from tests.support.tiers import long_except
 from tests.unit.redis.builders import on_a_node
 
 ARGUMENTS, WAVE, CLIENT_BYTES = 200, 2, 4 << 20
@@ -186,6 +187,10 @@ async def check_turns(site, command, arguments: int, depth: int) -> None:
     assert max(lines) <= fixed + LINES_PER_ARGUMENT * len(words), command.name
 
 
+GROUPS = {each.group for each in all_commands()}
+COSTLY_GROUPS = {"lists", "sets", "sorted_sets"}
+
+
 @pytest.fixture
 def short_turns(monkeypatch) -> None:
     """End every turn as early as the clock can."""
@@ -196,7 +201,7 @@ def short_turns(monkeypatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_turns")
-@pytest.mark.parametrize("group", sorted({each.group for each in all_commands()}))
+@pytest.mark.parametrize("group", long_except(sorted(GROUPS), *GROUPS - COSTLY_GROUPS))
 def test_no_command_exceeds_the_bounds_on_work_and_memory(group, monkeypatch) -> None:
     commands = [each for each in all_commands() if each.group == group]
     monkeypatch.setattr(dispatch, "ARGUMENTS_MAX", ARGUMENTS)

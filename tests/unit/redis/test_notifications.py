@@ -21,6 +21,7 @@ from kvnode.redis.isolation import scripts
 from kvnode.runtime.clients.requests import Write
 from tests.differential.wire import redis_server
 from tests.support.clients.resp import RespClient
+from tests.support.tiers import long_except
 from tests.unit.redis.builders import ALONE, INCREMENT, PATIENT, fails, on_a_node
 from tests.unit.redis.users import READ, WRITE, as_user, connect_as_user
 
@@ -89,7 +90,7 @@ def test_every_write_command_has_a_rule_that_is_compared_with_redis():
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
-@pytest.mark.parametrize("flags", ["KEA", "EAn", "Kg", "E$lz", "Em"])
+@pytest.mark.parametrize("flags", long_except(["KEA", "EAn", "Kg", "E$lz", "Em"], "KEA", "Kg"))
 def test_commands_publish_the_events_that_redis_does(flags, tmp_path):
     commands, expected = parsed(READS if "m" in flags else WRITES), []
     with redis_server(tmp_path) as address, RespClient(address) as db, RespClient(address) as sub:

@@ -237,9 +237,13 @@ def real_time_afterwards():
 
 
 def for_cases(*cases):
-    """Run a test for each case. The quick tier has only those with which the faults were found."""
-    quick = ("ZUNIONSTORE", "HSET @hash", "MULTI; DEL @list", "MULTI; HGET", "EVAL MOVE_JOB")
-    marks = {case: () if case.startswith(quick) else pytest.mark.slow for case in cases}
+    """Run a test for each case. CI runs those that once failed, and a write of each type."""
+    in_ci = (
+        "ZUNIONSTORE", "HSET @hash", "MULTI; DEL @list", "MULTI; HGET", "MULTI; SADD", "SMOVE",
+        "MSET ", "INCR ", "LMOVE", "RENAME @zset", "GET ", "HGETALL",
+    )  # fmt: skip
+    marks = {case: pytest.mark.slow if case.startswith(in_ci) else LONG for case in cases}
+    marks["EVAL MOVE_JOB 2 @list @list2"] = ()
     return pytest.mark.parametrize(
         "case", [pytest.param(case, id=case[:44], marks=marks[case]) for case in cases]
     )

@@ -8,6 +8,7 @@ from kvnode.storage import block_map
 from kvnode.storage.block_map import BlockMap
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_map_equals_a_dictionary_while_its_blocks_split_and_join(seed, monkeypatch):
     monkeypatch.setattr(block_map, "BLOCK_KEYS", 8)

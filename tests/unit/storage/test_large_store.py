@@ -69,6 +69,7 @@ def bytes_per_get(path, keys, expected=_RECORD):
         store.close()
 
 
+@pytest.mark.long
 def test_a_get_reads_a_few_blocks_although_indexes_and_filters_exceed_the_cache(tmp_path, keys):
     fill(tmp_path, keys)
     assert bytes_per_get(tmp_path, keys) < 3 * _BLOCK_BYTES

@@ -19,6 +19,7 @@ from kvnode.runtime.settings import config
 from kvproto.tls import TLS
 from tests.support.certificates import Authority, encrypt
 from tests.support.openssl import OwnAuthority, needs_openssl
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -315,7 +316,9 @@ class PowerCut(BaseException):
     pass
 
 
-@pytest.mark.parametrize("step", ["first run", "new key", "start", "switch", "finish"])
+@pytest.mark.parametrize(
+    "step", long_except(["first run", "new key", "start", "switch", "finish"], "switch")
+)
 def test_a_run_that_is_interrupted_at_any_write_can_be_repeated(home, monkeypatch, step):
     rotation, write = ["start", "switch", "finish"], authority.write_file
     rotate = step if step in rotation else None

@@ -11,7 +11,6 @@ from kvclient._routing.retry import Code, Refusal
 from kvclient.bounds import Bounds
 from kvclient.errors import Overloaded, Reply, Unavailable, Uncertain
 from tests.support.fakes.cluster import Bench
-from tests.support.tiers import long_except
 
 USUAL_S = 0.01
 LATE_S = 0.025
@@ -197,7 +196,8 @@ def serve_slowly(bench: Bench, *, each_tick: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("each_tick", long_except([4, 40], 4))
+@pytest.mark.long
+@pytest.mark.parametrize("each_tick", [4, 40])
 def test_puts_beyond_a_slow_nodes_capacity_fail_as_not_applied(each_tick) -> None:
     bench = Bench(bounds=Bounds(hedge_share=0.0, hedge_burst=0.0))
     operations = [bench.put(b"k%d" % number) for number in range(4_000)]

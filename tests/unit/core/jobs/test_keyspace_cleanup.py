@@ -375,6 +375,7 @@ def flushed(topology: Topology, *names: str, times: int = 1) -> Topology:
     return topology
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times", [1, DROPPED_MAX + 1])
 @pytest.mark.parametrize("name", ["default", "carts"])
 def test_cleanup_removes_the_data_of_flushes_that_the_node_missed(name: str, times: int) -> None:

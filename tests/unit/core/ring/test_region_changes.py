@@ -202,6 +202,7 @@ def random_change(rng, topology, new):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_interleaved_changes_end_with_each_regions_replicas():
     for seed in range(100):
         rng, topology = random.Random(seed), cluster(eu=4, us=3, ap=1)

@@ -301,6 +301,7 @@ def test_differences_across_a_partition_share_one_grace_period() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_more_differences_than_fit_in_one_grace_period_are_all_repaired() -> None:
     cluster, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 3_000)

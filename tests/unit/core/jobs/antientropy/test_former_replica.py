@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from kvnode.core.jobs.antientropy.former_replica import FormerReplica
 from kvnode.core.messages.background import RootsResponse
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Transfer, TransferStage
@@ -26,6 +28,8 @@ from tests.support.core.transfer import (
     rows,
 )
 from tests.unit.core.builders import dot, record, tombstone, version
+
+pytestmark = pytest.mark.slow
 
 
 def move(cluster: Cluster) -> None:

@@ -11,6 +11,8 @@ from kvnode.core.versions.dvvset import Dot
 from tests.support.core.cluster import Cluster, nothing
 from tests.unit.core.builders import KEY
 
+pytestmark = pytest.mark.slow
+
 ACTOR = 9
 CHECKED_S = 90
 

@@ -10,7 +10,6 @@ from kvnode.core.ring.quorums import Scope
 from kvnode.core.settings import Limits
 from kvnode.core.writes.put import Put
 from tests.support.core.wide_link import WideCluster, two_regions
-from tests.support.tiers import long_except
 from tests.unit.core.builders import KEY
 
 EU = Scope("eu")
@@ -71,7 +70,8 @@ def seconds_to_catch_up(delay_ms, missed, shared, *, is_busy, size=1, partitions
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("shared", "is_busy"), long_except([(0, True), (8_000, False)], (0, True)))
+@pytest.mark.long
+@pytest.mark.parametrize(("shared", "is_busy"), [(0, True), (8_000, False)])
 def test_a_delay_of_40_ms_at_most_doubles_the_time_to_catch_up(shared, is_busy):
     near, far = (seconds_to_catch_up(ms, 3_000, shared, is_busy=is_busy) for ms in (0, 40))
     assert near < far <= 2 * near

@@ -19,6 +19,8 @@ from tests.support.core.cluster import Cluster
 from tests.support.core.feed import Consumer, key, values
 from tests.unit.core.builders import DEFAULT, topology
 
+pytestmark = pytest.mark.slow
+
 LEAVING = 4
 
 
@@ -72,7 +74,6 @@ def copies(cluster):
     return found
 
 
-@pytest.mark.slow
 def test_a_stopped_consumer_gets_the_changes_of_a_member_whose_heirs_have_left_as_well():
     cluster = start()
     consumer = Consumer(cluster)

@@ -19,6 +19,8 @@ from tests.support.core.conditional import call
 from tests.support.core.host import LIMITS
 from tests.unit.core.builders import DEFAULT, KEY, topology
 
+pytestmark = pytest.mark.slow
+
 CAPACITY = 16_000_000
 SHORT = replace(LIMITS, max_skew_ms=3_000, exchange_interval_ms=1_000, memory_store_bytes=CAPACITY)
 CACHE = replace(DEFAULT, max_bytes=1 << 20, evict=Evict.LRU)
@@ -52,7 +54,6 @@ def leftovers(cluster, absent):
     return sum(len(cluster[number].stored(each)) for number in present for each in families)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("members", [3, 5])
 @pytest.mark.parametrize("is_conditional", [False, True])
 def test_tombstones_traces_and_hints_go_while_a_replica_is_away(members, is_conditional):

@@ -13,6 +13,8 @@ from kvnode.core.messages.events import ReplicaWrite, WriteKind
 from kvnode.core.ring.changes import RemoveNode, changed
 from tests.support.core.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 def with_only_copies(leaving):
     """Return a cluster in which one node alone has a hint and a record, and the keys of both."""

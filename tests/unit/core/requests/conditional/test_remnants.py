@@ -17,6 +17,8 @@ from kvproto.conditional import Action, Condition, Verdict
 from kvproto.typed_keys import KeyType
 from tests.support.core.conditional import attempt, call, complete, conditional_cluster, stats
 
+pytestmark = pytest.mark.slow
+
 READ, PUT, DELETE, ADD = Action
 
 

@@ -29,6 +29,7 @@ def overwrite(cluster, keys, times, *, together=1):
     return [(name, b"%d" % (times - 1)) for name in names]
 
 
+@pytest.mark.long
 def test_300_keys_that_were_written_20_times_cause_300_changes_and_reads():
     cluster = feed_cluster()
     consumer = Consumer(cluster)
