@@ -6,6 +6,7 @@ must not import kvnode before the tree is on the import path.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib
 import json
@@ -13,10 +14,11 @@ import os
 import runpy
 import socket
 import sys
+import threading
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from tests.support.processes.lowered_node import replace_constants
 from tests.support.processes.tiny_store import shrink_store
@@ -105,6 +107,22 @@ def _run(name: str, *words: str) -> int:
     return 0
 
 
+def _exit(status: int) -> NoReturn:
+    """End this process. After a success, skip freeing the modules, as `multiprocessing` does.
+
+    That work is a third of a short command's time. A failed or interrupted command exits normally,
+    because its abandoned objects can print warnings that the tests must see.
+    """
+    if status:
+        sys.exit(status)
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    gc.collect()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(0)
+
+
 if __name__ == "__main__":
     _preload(Path(sys.argv[2]))
-    sys.exit(_run(*_forks(socket.socket(fileno=int(sys.argv[1])))))
+    _exit(_run(*_forks(socket.socket(fileno=int(sys.argv[1])))))
