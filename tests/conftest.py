@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import needs, seeds
 
-_SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
+_SLOW_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.slow\b", re.MULTILINE)
 
 # No database of past failures: the seed alone repeats a failure, on any machine.
 settings.register_profile(

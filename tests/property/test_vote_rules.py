@@ -29,6 +29,8 @@ from tests.sim.owners import Owners
 from tests.support.core.version_histories import OWNERS, LossyWrites, histories
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = scaled(1_500, soak=100_000)
 CLIENTS = 3
 MISSING_REPLICA = 9
@@ -53,12 +55,10 @@ def share_changed(rng: random.Random, *, fallback_share: float) -> float:
     return sum(winner_changes(rng, fallback_share) for _ in range(HISTORIES)) / HISTORIES
 
 
-@pytest.mark.slow
 def test_full_read_never_changes_without_a_new_write(rng: random.Random) -> None:
     assert share_changed(rng, fallback_share=0) == 0
 
 
-@pytest.mark.slow
 def test_handoff_from_a_fallback_coordinator_rarely_changes_a_full_read(rng: random.Random) -> None:
     assert 0 < share_changed(rng, fallback_share=0.1) < 0.03
 

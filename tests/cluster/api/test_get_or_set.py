@@ -17,6 +17,8 @@ from kvclient._api.cache_miss import CacheMiss
 from kvclient.testing import Cluster
 from tests.support.processes.nodes import environment, until, wait_for_topology
 
+pytestmark = pytest.mark.slow
+
 CALLER = """
 import os, sys, kvclient
 
@@ -33,7 +35,6 @@ with kvclient.Client(sys.argv[1], timeout=60) as db:
 """
 
 
-@pytest.mark.slow
 def test_one_waiting_process_computes_after_the_computing_one_is_killed(trio):
     def start(mode):
         command, pipe = [sys.executable, "-c", CALLER, trio.seeds, mode], subprocess.PIPE
@@ -73,7 +74,6 @@ INVALIDATIONS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", INVALIDATIONS)
 def test_a_write_during_the_computation_stands(trio, name, caplog):
     invalidate, expected = INVALIDATIONS[name]
@@ -199,7 +199,6 @@ def test_waiters_compute_at_once_after_two_computations_have_failed(trio):
         list(pool.map(call, clients))
 
 
-@pytest.mark.slow
 def test_a_miss_does_not_wait_for_a_lock_that_has_no_majority():
     settings = "[keyspace.pair]\nn = 2\nr = 1\nw = 1\n"
     with Cluster(2, links=False, settings=settings) as nodes, nodes.client(timeout=3_600) as db:

@@ -15,6 +15,8 @@ import kvclient
 from kvnode.runtime.settings import config
 from tests.support.processes.nodes import Nodes, until, wait_for_topology
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"k{number}" for number in range(300)]
 
 
@@ -133,7 +135,6 @@ def test_only_one_of_concurrent_creations_of_a_keyspace_succeeds(trio: Nodes) ->
         db.drop_keyspace("both")
 
 
-@pytest.mark.slow
 def test_node_that_missed_a_drop_and_recreation_resurrects_no_data(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -183,7 +184,6 @@ class Steady:
             self.missed.append(error)
 
 
-@pytest.mark.slow
 def test_replication_factor_can_be_raised_and_lowered_under_load(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -217,7 +217,6 @@ def test_replication_factor_can_be_raised_and_lowered_under_load(
         db.wait_converged(60)
 
 
-@pytest.mark.slow
 def test_quorum_change_survives_node_kills_and_can_be_cancelled(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -244,7 +243,6 @@ def test_quorum_change_survives_node_kills_and_can_be_cancelled(
             assert one.get_many(KEYS) == [b"v"] * len(KEYS)
 
 
-@pytest.mark.slow
 def test_keyspace_creation_fails_without_a_majority(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with nodes.client("n1") as db:
@@ -257,7 +255,6 @@ def test_keyspace_creation_fails_without_a_majority(cluster: Callable[..., Nodes
         db.keyspace("carts").put("k", b"v")
 
 
-@pytest.mark.slow
 def test_keyspace_commands_apply_changes_and_update_cluster_toml(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -294,7 +291,6 @@ def test_keyspace_commands_apply_changes_and_update_cluster_toml(
     [("keyspace", "create", "carts"), ("set", "n1", "--rack", "a", "--yes", "--detach")],
     ids=["keyspace", "member"],
 )
-@pytest.mark.slow
 def test_a_node_that_was_down_during_the_first_change_starts_and_catches_up(cluster, change):
     nodes = cluster()
     with nodes.client() as db:

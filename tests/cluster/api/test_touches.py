@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 
+import pytest
+
 import kvclient
 from kvproto import kv_pb2, kv_pb2_grpc
 from tests.support.processes.nodes import Nodes
+
+pytestmark = pytest.mark.slow
 
 
 def test_touch_changes_the_ttl_and_keeps_the_value(survivors: Nodes) -> None:

@@ -127,6 +127,7 @@ def test_a_restore_that_failed_halfway_can_be_run_again(db, name, run, tmp_path)
     assert run("get", "second", "--keyspace", f"{name}-2").strip() == "2"
 
 
+@pytest.mark.long
 def test_a_restore_names_the_value_limit_that_its_backup_needs(cluster, tmp_path):
     nodes = cluster(1, settings="[limits]\nvalue_bytes = 8388608\n")
     # A node refuses the first as a value, and gRPC refuses the second as a message.

@@ -36,6 +36,7 @@ def failure(capsys) -> str:
     return complaints
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("owner", "method", "result", "action"),
     [(Cluster, "kill", None, "and put fig"), (Client, "get", b"lime", "A get with r=3")],

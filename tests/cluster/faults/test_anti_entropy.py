@@ -23,6 +23,8 @@ from tests.support.processes.nodes import NO_SUSPICION, Nodes, until
 from tests.support.processes.powercut import cut_power
 from tests.support.workloads.load import Writers
 
+pytestmark = pytest.mark.slow
+
 BRISK = NO_SUSPICION + "exchange_interval_ms = 500\nexchange_grace_ms = 300\nmax_skew_ms = 1000\n"
 """Writes bypass a suspected replica, and anti-entropy would then have keys to repair."""
 CONVERGE_S = 60.0
@@ -78,7 +80,6 @@ def test_delete_missed_by_a_dead_replica_is_not_resurrected_and_is_reaped(
         assert reads_at_each(kit, "k") == [b"new"] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_anti_entropy_under_load_repairs_nothing_and_deletes_nothing(kit: Cluster) -> None:
     # The nodes compare all data twice a second, under more than 500 operations a second.
@@ -112,7 +113,6 @@ def test_anti_entropy_under_load_repairs_nothing_and_deletes_nothing(kit: Cluste
     assert total(kit, "exchange_keys_mended") == 0
 
 
-@pytest.mark.slow
 def test_no_peer_request_stays_unanswered_after_an_outage_is_repaired(kit: Cluster) -> None:
     with kit.client() as db:
         kit.kill("n3")
@@ -123,7 +123,6 @@ def test_no_peer_request_stays_unanswered_after_an_outage_is_repaired(kit: Clust
     until(lambda: total(kit, "requests_unanswered") == 0, what="answering everything")
 
 
-@pytest.mark.slow
 def test_wiped_node_is_unproven_until_it_has_caught_up(kit: Cluster) -> None:
     items = {f"k{number}": b"v%d" % number for number in range(500)}
     with kit.client() as db:
@@ -152,7 +151,6 @@ def put_in_doubt(store: Path) -> None:
     engine.close()
 
 
-@pytest.mark.slow
 def test_cluster_wide_power_cut_makes_all_partitions_unproven_until_they_converge(
     cluster: Callable[..., Nodes],
 ) -> None:

@@ -84,6 +84,7 @@ def test_a_killed_node_catches_up_by_read_repair(survivors: Nodes) -> None:
     check(nodes, "new", "n2")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["n1", "n3"])
 def test_a_node_stopped_under_load_loses_nothing_and_fails_nothing(
     survivors: Nodes, name: str

@@ -262,6 +262,7 @@ def test_prometheus_scrapes_secured_nodes_with_the_configuration_of_the_manual(q
     assert len({each["metric"]["instance"] for each in up}) == 3
 
 
+@pytest.mark.long
 def test_prometheus_has_an_error_series_before_its_first_error(query):
     series = 'kvnode_operation_duration_seconds_count{operation="put",outcome="storage_full"}'
     assert [each["value"][1] for each in of_every_node(query, series)] == ["0"] * 3

@@ -93,6 +93,7 @@ def test_cluster_has_not_converged_until_a_new_node_has_the_missing_replicas(
         assert db.get_many(KEYS, r=1) == [b"v"] * len(KEYS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lowers_n", [False, True])
 def test_keyspaces_with_different_n_have_two_copies_on_the_two_nodes_left_after_a_loss(
     cluster: Callable[..., Nodes], lowers_n: bool

@@ -585,6 +585,7 @@ def test_an_upgrade_in_ascending_order_repairs_a_large_collection_at_every_step(
     assert dict(db.collection("large").range()) == entries
 
 
+@pytest.mark.long
 def test_an_upgraded_node_does_not_let_0_2_0_nodes_crash_on_a_large_collection(large) -> None:
     """Kubernetes upgrades in this order, from the highest number down."""
     nodes, db, entries = large

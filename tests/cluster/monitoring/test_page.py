@@ -18,6 +18,8 @@ from kvnode.runtime.settings.toml import http_address
 from tests.support.clients.browser import BROWSER, Browser, save_screenshots
 from tests.support.processes.nodes import Nodes, until
 
+pytestmark = pytest.mark.slow
+
 needs_browser = pytest.mark.skipif(
     BROWSER is None, reason="Chromium is not installed (Debian package: chromium)"
 )
@@ -99,7 +101,6 @@ def ring_is(health: str) -> str:
     return f"{count('#ring [data-health]')} === 1 && {count(f'#ring [data-health={health}]')} === 1"
 
 
-@pytest.mark.slow
 @needs_browser
 def test_web_ui_shows_a_loaded_cluster_and_then_a_failed_node(loaded: Nodes) -> None:
     with Browser() as browser:
@@ -134,7 +135,6 @@ def test_web_ui_shows_a_loaded_cluster_and_then_a_failed_node(loaded: Nodes) -> 
         assert browser.errors == []
 
 
-@pytest.mark.slow
 @needs_browser
 def test_web_ui_is_neutral_while_loading_and_works_on_a_phone_and_by_keyboard(trio: Nodes) -> None:
     with Browser() as browser:
@@ -166,7 +166,7 @@ def test_web_ui_is_neutral_while_loading_and_works_on_a_phone_and_by_keyboard(tr
         assert browser.errors == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_browser
 def test_web_ui_shows_lost_quorum_and_links_to_other_nodes_if_its_own_fails(trio: Nodes) -> None:
     with Browser() as browser:

@@ -26,6 +26,8 @@ from tests.support.certificates import Authority
 from tests.support.processes.commands import certs
 from tests.support.processes.nodes import until
 
+pytestmark = pytest.mark.slow
+
 PATIENT_S = 20.0
 
 
@@ -64,7 +66,6 @@ def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None
     return answers
 
 
-@pytest.mark.slow
 def test_without_a_certificate_only_public_grpc_methods_respond(secured):
     ca = (certs(secured) / "ca.crt").read_bytes()
     for path, answer in methods_called(secured, grpc.ssl_channel_credentials(ca)).items():
@@ -129,7 +130,6 @@ def test_unfinished_tls_handshakes_do_not_block_other_clients(secured):
         assert page(secured, "/ready", TLS(certs(secured) / "ca.crt").context()) == 200
 
 
-@pytest.mark.slow
 def test_bench_and_its_worker_processes_can_use_a_secured_cluster(secured, tmp_path):
     words = ("bench", "--seconds", "1", "--keys", "100", "--seeds", secured.seeds, "--json")
     command = [*secured._command, *words, str(tmp_path / "result.json")]
@@ -138,7 +138,6 @@ def test_bench_and_its_worker_processes_can_use_a_secured_cluster(secured, tmp_p
     assert json.loads((tmp_path / "result.json").read_text())
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_chaos_run_passes_on_a_secured_cluster():
     with Cluster(3, is_secured=True) as cluster:

@@ -113,6 +113,7 @@ def test_200_first_calls_with_one_password_all_succeed(cluster):
         assert Counter(call.code().name for call in calls) == {"OK": 200}
 
 
+@pytest.mark.long
 def test_the_right_password_is_refused_behind_24_parallel_guesses(cluster):
     async def scenario() -> None:
         caller = await RawCaller.connect(targets(cluster)[0])

@@ -21,6 +21,8 @@ from tests.sim.scenarios.clusters import (
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 A_WHILE_US = 30_000_000
 
 
@@ -102,7 +104,6 @@ def test_hints_superseded_on_a_fallback_leave_no_gap_in_the_node_clocks_of_repli
     assert cluster.run(A_WHILE_US, until=lambda: node_clock() == [4, 4, 4]), node_clock()
 
 
-@pytest.mark.slow
 def test_strict_keyspace_rejects_a_write_without_a_quorum_of_replicas(seed: int) -> None:
     cluster = sloppy_cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     (a, b, c), fallbacks = places(cluster)
@@ -113,7 +114,6 @@ def test_strict_keyspace_rejects_a_write_without_a_quorum_of_replicas(seed: int)
     assert pending(cluster) == 0
 
 
-@pytest.mark.slow
 def test_fallback_without_a_hint_does_not_count_towards_the_read_quorum(seed: int) -> None:
     cluster = sloppy_cluster_of(seed)
     (a, b, c), _ = places(cluster)
@@ -122,7 +122,6 @@ def test_fallback_without_a_hint_does_not_count_towards_the_read_quorum(seed: in
     assert Client(cluster, 2).get(KEY, at=a).outcome != OK
 
 
-@pytest.mark.slow
 def test_lost_acknowledgement_of_a_hint_causes_a_harmless_second_delivery(seed: int) -> None:
     cluster = sloppy_cluster_of(seed)
     (a, _, c), fallbacks = places(cluster)
@@ -142,7 +141,6 @@ def test_lost_acknowledgement_of_a_hint_causes_a_harmless_second_delivery(seed: 
     assert values(held(cluster, c)) == [b"v"]
 
 
-@pytest.mark.slow
 def test_write_hinted_during_the_delivery_of_an_older_hint_is_delivered_too(seed: int) -> None:
     cluster = sloppy_cluster_of(seed)
     (a, _, c), fallbacks = places(cluster)
@@ -165,7 +163,6 @@ def test_write_hinted_during_the_delivery_of_an_older_hint_is_delivered_too(seed
     assert values(held(cluster, c)) == [b"v2"]
 
 
-@pytest.mark.slow
 def test_session_reads_its_write_from_a_fallback_just_after_a_partition_heals(seed: int) -> None:
     cluster = sloppy_cluster_of(seed)
     (a, b, c), fallbacks = places(cluster)

@@ -22,6 +22,8 @@ from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.front import Front
 
+pytestmark = pytest.mark.slow
+
 STRICT = Keyspace(name="default", sloppy=False)
 KEYS = [b"k%d" % number for number in range(30)]
 
@@ -58,7 +60,6 @@ def test_scan_returns_each_unchanged_key_once_while_nodes_are_killed_and_paused(
     }
 
 
-@pytest.mark.slow
 def test_checker_detects_a_scan_page_that_misses_an_acknowledged_key(seed: int) -> None:
     cluster, _ = filled(seed)
     front = cluster.front(1)
@@ -68,7 +69,6 @@ def test_checker_detects_a_scan_page_that_misses_an_acknowledged_key(seed: int) 
     assert broken.value.invariant == "11-listed-as-read"
 
 
-@pytest.mark.slow
 def test_checker_detects_a_scan_page_with_keys_never_written_or_past_its_cursor(seed: int) -> None:
     cluster, _ = filled(seed)
     front = cluster.front(1)
@@ -92,7 +92,6 @@ def send_result(cluster: Cluster, front: Front, reported: ListResult) -> None:
 
 
 @pytest.mark.parametrize("bug", ["", "one owner will do", "any digest will do"])
-@pytest.mark.slow
 def test_checker_detects_a_scan_that_trusts_one_stale_replica(
     seed: int, monkeypatch: pytest.MonkeyPatch, bug: str
 ) -> None:
@@ -124,7 +123,6 @@ def test_checker_detects_a_scan_that_trusts_one_stale_replica(
         assert broken.value.invariant == "11-listed-as-read"
 
 
-@pytest.mark.slow
 def test_checker_detects_a_scan_that_returns_a_key_twice(seed: int) -> None:
     cluster, _ = filled(seed)
     found = listing(cluster, what=kv_pb2.LIST_KEYS)

@@ -69,6 +69,7 @@ def test_session_keeps_reading_while_the_oldest_actors_are_pruned_from_the_conte
     assert (last.outcome, last.value) == (OK, b"v%d" % incarnation)
 
 
+@pytest.mark.long
 def test_replica_that_missed_more_actors_than_a_context_holds_converges(cluster: Cluster) -> None:
     away = cluster.owners(NAME)[2]
     written_in(cluster, 1)

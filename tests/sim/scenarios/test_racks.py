@@ -144,6 +144,7 @@ def test_owner_behind_a_vacancy_receives_the_data_of_the_smaller_keyspace():
     finish_with_two_copies(closing_gaps(), TWO, THREE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("node", [1, 2])
 def test_gap_is_closed_after_an_owner_has_restarted(node):
     cluster = closing_gaps()

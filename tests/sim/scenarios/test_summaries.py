@@ -89,6 +89,7 @@ TYPES = {
 }  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", TYPES)
 def test_summaries_give_the_replies_that_scans_give(stage, rng, monkeypatch, kind):
     def no_answer(_):

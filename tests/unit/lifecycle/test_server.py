@@ -35,6 +35,8 @@ from kvproto import kv_pb2
 from tests.unit.lifecycle.builders import Cluster, Node
 from tests.unit.runtime.builders import run, turns
 
+pytestmark = pytest.mark.slow
+
 
 async def call(node: Node, method: str, request: Any, reply: Any) -> Any:
     async with grpc.aio.insecure_channel(node.address) as channel:
@@ -70,7 +72,6 @@ async def page(node: Node, path: str) -> str:
     return text
 
 
-@pytest.mark.slow
 def test_node_starved_of_cpu_spaces_out_its_turns_and_keeps_serving(tmp_path, monkeypatch):
     async def test():
         async with Cluster(tmp_path, 1).node() as node:
@@ -102,7 +103,6 @@ async def test_nodes_find_one_another_and_replicate(tmp_path: Path) -> None:
             assert (await get(node, b"k")).value == b"v"
 
 
-@pytest.mark.slow
 async def test_large_values_pass_between_nodes(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 2).linked() as (one, two):
         await put(one, b"k", bytes(1 << 20))
@@ -177,7 +177,6 @@ async def wrong_clock(node: Node) -> AsyncIterator[str]:
     core._follow_clocks()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", [full_disk, wrong_clock])
 async def test_unready_node_reports_it_in_health_probes_metrics_and_status(
     tmp_path: Path, trouble: Callable[[Node], AbstractAsyncContextManager[str]]
@@ -193,7 +192,6 @@ async def test_unready_node_reports_it_in_health_probes_metrics_and_status(
         assert await health(node) == health_pb2.HealthCheckResponse.SERVING
 
 
-@pytest.mark.slow
 def test_node_is_live_but_not_ready_while_it_rebuilds_its_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,7 +232,6 @@ async def test_http_port_serves_probes_and_metrics(tmp_path: Path) -> None:
         assert "kvnode_alarms_total 0.0" in text
 
 
-@pytest.mark.slow
 async def test_node_with_a_late_pump_is_not_ready_and_gives_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,7 +257,6 @@ def refusal(error: BaseException) -> str:
     return str(error)
 
 
-@pytest.mark.slow
 async def test_a_port_in_use_is_named_and_the_store_is_left_clean(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     async with cluster.node():
@@ -279,7 +275,6 @@ async def test_a_port_in_use_is_named_and_the_store_is_left_clean(tmp_path: Path
         assert node.server.readiness.state == "up"
 
 
-@pytest.mark.slow
 async def test_a_stopping_node_finishes_what_is_in_flight(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     async with cluster.linked() as (one, *_):
@@ -339,7 +334,6 @@ async def test_process_pause_ends_client_streams(tmp_path: Path) -> None:
         assert not (await get(node, b"k")).found
 
 
-@pytest.mark.slow
 async def test_installed_topology_survives_a_restart(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     async with cluster.node() as node:
@@ -354,7 +348,6 @@ async def test_installed_topology_survives_a_restart(tmp_path: Path) -> None:
     reader.close()
 
 
-@pytest.mark.slow
 async def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -8,6 +8,8 @@ from kvnode.redis.isolation import watching
 from kvnode.redis.state import watch
 from tests.unit.redis.builders import INCREMENT, PATIENT, fails, on_a_node
 
+pytestmark = pytest.mark.slow
+
 CHANGES = [
     # The key's history, the reads after WATCH, another client's commands, and whether EXEC runs.
     ([], [], [], True),
@@ -63,7 +65,6 @@ async def test_exec_runs_only_if_the_watched_key_is_unchanged(site):
         assert (await redis("MGET", written) == [b"done"]) == runs
 
 
-@pytest.mark.slow
 def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(monkeypatch):
     monkeypatch.setattr(watching, "COMPARED_MEMBERS", 2)
 
@@ -118,7 +119,6 @@ def test_a_watch_that_failed_or_outgrew_its_limit_runs_nothing(monkeypatch):
     on_a_node(test, **PATIENT)
 
 
-@pytest.mark.slow
 def test_concurrent_transactions_and_scripts_lose_no_update():
     async def increment(redis, keys):
         while True:

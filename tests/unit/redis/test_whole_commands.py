@@ -36,9 +36,10 @@ from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.redis.builders import PATIENT, RedisSite, fails
 from tests.unit.runtime.builders import ALONE, turns
 
+pytestmark = pytest.mark.slow
+
 VALUE_BYTES, LIMIT, TTL_MS = 4_096, 1 << 30, 20_000
 LARGE = "x" * (10 * VALUE_BYTES)
-LONG = (pytest.mark.slow, pytest.mark.long)
 
 
 def spread(pattern, size=130):
@@ -240,10 +241,9 @@ def for_cases(*cases):
     """Run a test for each case. CI runs those that once failed, and a write of each type."""
     in_ci = (
         "ZUNIONSTORE", "HSET @hash", "MULTI; DEL @list", "MULTI; HGET", "MULTI; SADD", "SMOVE",
-        "MSET ", "INCR ", "LMOVE", "RENAME @zset", "GET ", "HGETALL",
+        "MSET ", "INCR ", "LMOVE", "RENAME @zset", "GET ", "HGETALL", "EVAL MOVE_JOB",
     )  # fmt: skip
-    marks = {case: pytest.mark.slow if case.startswith(in_ci) else LONG for case in cases}
-    marks["EVAL MOVE_JOB 2 @list @list2"] = ()
+    marks = {case: () if case.startswith(in_ci) else pytest.mark.long for case in cases}
     return pytest.mark.parametrize(
         "case", [pytest.param(case, id=case[:44], marks=marks[case]) for case in cases]
     )
@@ -281,7 +281,7 @@ class FullDisk:
 
 
 @for_cases(*COMMANDS, *TRANSACTIONS)
-@pytest.mark.parametrize("kind", [pytest.param(FullKeyspace, marks=LONG), FullDisk])
+@pytest.mark.parametrize("kind", [pytest.param(FullKeyspace, marks=pytest.mark.long), FullDisk])
 async def test_space_runs_out(case, kind, monkeypatch):
     async with site_with(**kind.settings) as site:
         space = kind(site, monkeypatch)
@@ -395,7 +395,9 @@ async def evictor_rests(site):
 
 @for_cases(*COMMANDS, *TRANSACTIONS, *READS)
 @pytest.mark.parametrize(
-    "is_isolated", [True, pytest.param(False, marks=LONG)], ids=["isolated", "not isolated"]
+    "is_isolated",
+    [True, pytest.param(False, marks=pytest.mark.long)],
+    ids=["isolated", "not isolated"],
 )
 async def test_evictor_runs(case, is_isolated, monkeypatch):
     monkeypatch.setattr("kvnode.core.jobs.eviction.evictor.WARM_UP_US", 0)

@@ -105,6 +105,7 @@ async def test_handlers_take_and_give_bare_bytes() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_of_thousands_of_calls_at_a_time_none_is_cancelled() -> None:
     """By default, gRPC cancels some pending calls beyond 1,000, and all beyond 3,000."""
     port, count = free_base(1), 3_600

@@ -30,6 +30,8 @@ from kvproto.stream import ClientEnd, ServerEnd, call_unary, dial
 from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run, until
 
+pytestmark = pytest.mark.slow
+
 TALK = "/test.Echo/Talk"
 PATIENT_S = 20.0
 
@@ -219,7 +221,6 @@ def highest_file() -> int:
     return max(int(file.name) for file in Path("/dev/fd").iterdir())
 
 
-@pytest.mark.slow
 async def test_burst_of_relayed_connections_stays_within_the_file_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -23,6 +23,8 @@ from kvnode.storage.data_directory import (
 )
 from tests.support.stores import run_child
 
+pytestmark = pytest.mark.slow
+
 _CHILDREN = "tests.unit.storage.children"
 
 
@@ -63,7 +65,6 @@ def test_logs_and_file_system_entries_do_not_count_as_foreign_files(
     _open(path).close()
 
 
-@pytest.mark.slow
 def test_directory_in_use_is_refused_with_the_pid_of_its_user(path: Path) -> None:
     held = _open(path)
     assert f"in use by process {os.getpid()}" in _refusal(path)

@@ -15,7 +15,10 @@ from tests.support import allocations
 from tests.support.allocations import leaked_per_call
 from tests.support.stores import COUNT, flip_bit, key, make_table, opened, put, put_staged
 
-pytestmark = pytest.mark.skipif(not allocations.is_supported(), reason=allocations.UNSUPPORTED)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not allocations.is_supported(), reason=allocations.UNSUPPORTED),
+]
 
 RECORDS = Family.RECORDS
 KEYS = {

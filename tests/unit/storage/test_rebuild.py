@@ -354,6 +354,7 @@ def spoil(folder: Path, chance: random.Random) -> str:
     return f"{file.name} flipped at {at}"
 
 
+@pytest.mark.long
 def test_random_damage_never_causes_wrong_data_or_an_unreported_loss(
     tmp_path: Path, rng: random.Random
 ) -> None:

@@ -21,6 +21,8 @@ from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
 from tests.unit.cli.builders import Run
 
+pytestmark = pytest.mark.slow
+
 
 class KeyspaceCluster:
     """A fake one-node cluster that applies every keyspace change."""
@@ -333,7 +335,6 @@ def test_keyspace_list_shows_the_usage_of_a_limited_keyspace(run: Run, far: Keys
     assert shown["usage"]["hit_rate"] == 0.75
 
 
-@pytest.mark.slow
 def test_create_and_alter_set_the_level_and_the_home(far, run):
     where = "carts", "--seeds", far.node.address
     out = run("keyspace", "create", *where, "--consistency=LOCAL", "--home=EU")[1]

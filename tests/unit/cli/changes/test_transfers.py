@@ -14,6 +14,8 @@ from kvproto import kv_pb2 as pb
 from tests.support.fakes.rebalancing import RebalancingCluster
 from tests.unit.cli.builders import Run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def far() -> Iterator[RebalancingCluster]:

@@ -24,7 +24,7 @@ from tests.support.fakes.admin_service import FAKE
 from tests.support.stores import wait_until
 from tests.unit.cli.builders import OnTerminal, Run
 
-pytestmark = pytest.mark.usefixtures("fake_serve")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fake_serve")]
 
 FOREGROUND = (
     "import sys; from kvnode.cli import main; from kvnode.cli.cluster import local;"
@@ -63,7 +63,6 @@ def test_up_starts_every_node_and_says_what_to_do_next(
     assert f"  redis://127.0.0.1:{base_port}  " in out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "is_suggested"), [(1, False), (2, False), (3, True)])
 def test_up_suggests_killing_a_node_only_if_reads_would_survive(
     run: Run, up: tuple[str, ...], nodes: int, is_suggested: bool
@@ -73,7 +72,6 @@ def test_up_suggests_killing_a_node_only_if_reads_would_survive(
     assert "read it back" in out
 
 
-@pytest.mark.slow
 def test_a_second_up_starts_only_the_stopped_nodes(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
@@ -90,7 +88,6 @@ def test_a_second_up_starts_only_the_stopped_nodes(
     assert LocalCluster.open(data).pids() == after
 
 
-@pytest.mark.slow
 def test_up_refuses_options_that_contradict_the_existing_cluster(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path
 ) -> None:
@@ -139,7 +136,6 @@ def test_up_refuses_an_invalid_configuration_before_creating_a_directory(
     assert not data.exists()
 
 
-@pytest.mark.slow
 def test_up_reports_ports_in_use_before_creating_a_directory(
     run: Run, up: tuple[str, ...], data: Path, base_port: int
 ) -> None:
@@ -173,7 +169,6 @@ def test_up_warns_if_it_ignores_cluster_toml_in_the_current_directory(
         assert run(*up)[::2] == (0, f"kvnode: {message}/cluster.toml\n")
 
 
-@pytest.mark.slow
 def test_up_reports_a_node_that_fails_and_keeps_the_others_running(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
@@ -214,7 +209,6 @@ def test_kill_sends_the_signal_and_waits_for_the_end(
     )
 
 
-@pytest.mark.slow
 def test_start_up_and_sigterm_resume_a_suspended_node(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
@@ -238,7 +232,6 @@ def test_start_up_and_sigterm_resume_a_suspended_node(
     assert LocalCluster.open(data).running() == ("n1",)
 
 
-@pytest.mark.slow
 def test_an_unknown_node_is_wrong_usage_and_names_the_nearest(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
@@ -259,7 +252,6 @@ def test_down_stops_all_nodes_and_succeeds_if_none_is_running(
     assert LocalCluster.open(data).running() == ()
 
 
-@pytest.mark.slow
 def test_down_also_stops_nodes_that_are_no_longer_in_cluster_toml(
     run: Run, up: tuple[str, ...], data: Path, base_port: int
 ) -> None:
@@ -269,7 +261,6 @@ def test_down_also_stops_nodes_that_are_no_longer_in_cluster_toml(
     assert LocalCluster.open(data).living() == {}
 
 
-@pytest.mark.slow
 def test_invalid_limits_prevent_starting_nodes_but_not_status_or_down(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
@@ -297,7 +288,6 @@ def test_without_a_cluster_every_command_says_how_to_make_one(run: Run, tmp_path
         )
 
 
-@pytest.mark.slow
 def test_a_terminal_shows_nodes_becoming_ready(
     run: Run, up: tuple[str, ...], on_terminal: OnTerminal
 ) -> None:
@@ -353,7 +343,6 @@ def until(child: subprocess.Popen[str], end: str) -> str:
     raise AssertionError(reported)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 0)])
 def test_a_signal_stops_all_nodes(
     up: tuple[str, ...], data: Path, number: signal.Signals, status: int
@@ -366,7 +355,6 @@ def test_a_signal_stops_all_nodes(
     assert LocalCluster.open(data).running() == ()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_a_signal_stops_all_nodes_even_if_the_output_is_closed(
     up: tuple[str, ...], data: Path, number: signal.Signals
@@ -381,7 +369,6 @@ def test_a_signal_stops_all_nodes_even_if_the_output_is_closed(
         assert LocalCluster.open(data).running() == ()
 
 
-@pytest.mark.slow
 def test_all_nodes_stop_where_the_locale_lacks_a_character(
     up: tuple[str, ...], data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -403,7 +390,6 @@ def test_no_node_outlives_a_command_that_fails(
     assert LocalCluster.open(data).running() == ()
 
 
-@pytest.mark.slow
 def test_up_stops_its_nodes_when_writing_to_a_closed_output_fails(
     run: Run, up: tuple[str, ...]
 ) -> None:
@@ -416,7 +402,6 @@ def test_up_stops_its_nodes_when_writing_to_a_closed_output_fails(
         assert LocalCluster.open(Path(up[2])).running() == ()
 
 
-@pytest.mark.slow
 def test_an_interrupted_up_keeps_the_nodes_that_were_already_running(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
@@ -430,7 +415,6 @@ def test_an_interrupted_up_keeps_the_nodes_that_were_already_running(
     assert LocalCluster.open(data).running() == ("n1",)
 
 
-@pytest.mark.slow
 def test_up_reports_a_dead_node_and_does_not_restart_it(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
@@ -447,7 +431,6 @@ def test_up_reports_a_dead_node_and_does_not_restart_it(
     assert child.returncode == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("words", [["down"], ["kill", "n1", "--signal", "TERM"]])
 def test_a_stopping_node_gets_the_configured_drain_time(run, up, data, monkeypatch, words):
     run(*up, "--nodes", "1")
@@ -459,7 +442,6 @@ def test_a_stopping_node_gets_the_configured_drain_time(run, up, data, monkeypat
     assert waits[0] > 120
 
 
-@pytest.mark.slow
 def test_up_uses_the_certificates_next_to_the_configuration(run, data, base_port, tmp_path):
     home = tmp_path / "home"
     home.mkdir()

@@ -32,6 +32,8 @@ from tests.unit.core.builders import (
     version,
 )
 
+pytestmark = pytest.mark.slow
+
 MADE, DROPPED, AGAIN = generations_of_carts(n=1, r=1, w=1)
 COUNT = 700
 """More records than fit into one slice."""
@@ -375,7 +377,6 @@ def flushed(topology: Topology, *names: str, times: int = 1) -> Topology:
     return topology
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("times", [1, DROPPED_MAX + 1])
 @pytest.mark.parametrize("name", ["default", "carts"])
 def test_cleanup_removes_the_data_of_flushes_that_the_node_missed(name: str, times: int) -> None:

@@ -17,6 +17,8 @@ from kvproto.fills import fill_id
 from tests.support.core.conditional import conditional_cluster
 from tests.unit.core.builders import DEFAULT, KEY
 
+pytestmark = pytest.mark.slow
+
 INVALIDATIONS = {
     "delete": Delete(),
     "put": Put(b"new"),

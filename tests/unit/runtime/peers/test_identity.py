@@ -27,6 +27,8 @@ from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node, turns
 from tests.unit.runtime.peers.builders import newer, start
 
+pytestmark = pytest.mark.slow
+
 
 def is_proven(identity: NodeIdentity) -> bool:
     return identity._node.replica.is_proven

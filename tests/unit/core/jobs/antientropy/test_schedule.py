@@ -39,6 +39,8 @@ from tests.support.core.services import TaskRig
 from tests.support.core.transfer import FILLING, A, B, C, D, before_transfer
 from tests.unit.core.builders import NOW, dot, record, version
 
+pytestmark = pytest.mark.slow
+
 P, OTHER = Partition(0), Partition(1)
 
 
@@ -425,7 +427,6 @@ def test_pending_replica_waits_only_briefly_for_an_unresponsive_predecessor() ->
 # ---- streaming that would add nothing ------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_unproven_replica_with_far_more_data_than_its_peer_does_not_stream() -> None:
     cluster, keys = linked(2), keys_of(0, 4 * PAGE)
     for at, key in enumerate(keys):

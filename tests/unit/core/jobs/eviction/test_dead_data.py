@@ -91,6 +91,7 @@ def test_parts_stay_if_their_manifest_is_stored_again():
     assert stored_parts(cluster) == [9] * 3
 
 
+@pytest.mark.long
 @POLICIES
 @pytest.mark.parametrize("kind", ["hash", "large value"])
 def test_replacing_a_value_again_and_again_displaces_nothing(evict, kind):

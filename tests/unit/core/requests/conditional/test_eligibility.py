@@ -24,6 +24,8 @@ from tests.support.core.conditional import (
 )
 from tests.unit.core.builders import KEY, topology
 
+pytestmark = pytest.mark.slow
+
 READ, PUT, DELETE, ADD = Action
 WIDE = Keyspace(name="default", n=5, r=3, w=3)
 
@@ -137,7 +139,6 @@ def test_write_chosen_with_a_lost_acceptance_is_missed_only_without_the_fence(
     assert cluster[e].record().versions
 
 
-@pytest.mark.slow
 def test_proven_but_unfenced_peer_does_not_count_towards_a_fence():
     cluster = conditional_cluster(5, keyspaces=[WIDE], jobs=JobName)
     one, other = wiped(cluster, -1), wiped(cluster, -2)

@@ -24,6 +24,8 @@ from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology, TransferStage
 from tests.support.core.topologies import born
 
+pytestmark = pytest.mark.slow
+
 EVERYWHERE = frozenset(range(256))
 
 
