@@ -161,9 +161,8 @@ class Terminal:
         self.process.communicate()
 
 
-@pytest.mark.parametrize(
-    "page", ["README.md", pytest.param("docs/start/tutorial.md", marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("page", ["README.md", "docs/start/tutorial.md"])
 def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -> None:
     first, second = Terminal(clone), Terminal(clone)
     typed = [one for one, _ in commands(page)]

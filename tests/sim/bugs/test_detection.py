@@ -13,6 +13,7 @@ from tests.sim.checks.story import Broken
 from tests.sim.mutants import SEEDS, Hunt, hunt_all, sample
 from tests.support import measurements
 from tests.support.seeds import run_seed
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.slow
 
@@ -20,6 +21,8 @@ SAMPLED = 2
 """The number of mutants that a run outside the soak searches for."""
 ALL = "KVNODE_MUTANTS"
 """The variable that `python -m tests.soak mutants` sets to search for all mutants."""
+ONE_PER_INVARIANT = {MUTANTS[name].breaks: name for name in SCRIPTED}.values()
+"""The scripted mutants that CI plants. The long tier plants the others."""
 
 
 def chosen() -> list[str]:
@@ -62,7 +65,7 @@ def test_unmodified_store_passes_the_history(history, seed: int) -> None:
     history.play(seed)
 
 
-@pytest.mark.parametrize("name", SCRIPTED)
+@pytest.mark.parametrize("name", long_except(SCRIPTED, *ONE_PER_INVARIANT))
 def test_history_finds_the_mutant(name: str, seed: int) -> None:
     with planted(MUTANTS[name]), pytest.raises(Broken) as broken:
         SCRIPTED[name].play(seed)

@@ -158,6 +158,7 @@ def test_a_renewal_changes_only_the_dates(home, words):
         assert set(new.extensions) == set(old.extensions)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "cause"),
     [
