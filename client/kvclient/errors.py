@@ -301,7 +301,7 @@ class PartialFailure(KVError):
 
 
 class MultipleValues(KVError):
-    """A key has siblings, in a keyspace that leaves merging them to the application.
+    """A key has siblings that the application must merge, because of its keyspace or `update`.
 
     Attributes:
         values: The concurrent values, newest first. A typed view decodes them.
