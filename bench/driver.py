@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import statistics
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -221,13 +222,11 @@ def _stretched(settings: Settings, job: Job) -> Job:
 
 def sync_p50_ms(folder: Path) -> float:
     """Return the median time of an fdatasync after appending 4 KiB to a file in `folder`."""
-    path = folder / "sync-probe"
     took_s = []
-    with path.open("wb", buffering=0) as file:
+    with tempfile.TemporaryFile(buffering=0, dir=folder) as file:
         for _ in range(_SYNCS):
             file.write(b"\0" * _SYNC_BYTES)
             began_s = time.perf_counter()
             os.fdatasync(file.fileno())
             took_s.append(time.perf_counter() - began_s)
-    path.unlink()
     return statistics.median(took_s) * 1e3
