@@ -105,3 +105,15 @@ def test_result_reports_cpu_time_and_converts_to_json() -> None:
 def test_fdatasync_probe_leaves_no_file_behind(tmp_path: Path) -> None:
     assert driver.sync_p50_ms(tmp_path) > 0
     assert list(tmp_path.iterdir()) == []
+
+
+def test_two_probes_can_share_a_directory(tmp_path, monkeypatch):
+    fdatasync, medians = os.fdatasync, []
+
+    def probe_meanwhile(descriptor):
+        monkeypatch.setattr(os, "fdatasync", fdatasync)
+        medians.append(driver.sync_p50_ms(tmp_path))
+
+    monkeypatch.setattr(os, "fdatasync", probe_meanwhile)
+    medians.append(driver.sync_p50_ms(tmp_path))
+    assert len(medians) == 2 and min(medians) > 0
