@@ -427,6 +427,13 @@ def test_close_makes_sent_puts_uncertain_and_unsent_puts_unavailable(bench: Benc
     assert not bench.engine.pending
 
 
+def test_close_makes_a_sent_get_unavailable(bench: Bench) -> None:
+    operation = bench.get()
+    bench.holder(operation).take(0.0)
+    bench.engine.close()
+    assert isinstance(operation.error, Unavailable)
+
+
 @pytest.mark.parametrize("attempts", [1, 5])
 def test_refused_operation_is_retried_on_another_node_after_a_backoff(
     bench: Bench, attempts: int
