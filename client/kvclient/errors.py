@@ -103,7 +103,8 @@ MAY_HAVE_APPLIED = "the write may have been applied: "
 class Uncertain(KVError):
     """A write was not acknowledged in time. It may have been applied, or may be applied later.
 
-    You can repeat a put, a delete, a `touch` and `next_number`, which then skips a number. Do not
+    You can repeat a put, a delete, a `touch` and `next_number`, which then skips a number. A
+    repeated put or delete is a new write, and can replace another client's later value. Do not
     repeat `incr`, `decr`, or a push, pop or increment of a typed key, which could apply twice.
     Repeat an `update` only if its change is harmless when made twice. After `put_if`, `delete_if`
     or `claim`, call `resolve` instead, which finds out what happened.
@@ -307,6 +308,7 @@ class MultipleValues(KVError):
         values: The concurrent values, newest first. A typed view decodes them.
         context: Put the merged value with this context to replace all of them.
         key: The key concerned if a listing raised the error, otherwise None.
+        collection: The name of the collection if `key` is one of its entries, otherwise None.
     """
 
     def __init__(self, values: tuple[bytes, ...], context: bytes) -> None:
@@ -314,6 +316,7 @@ class MultipleValues(KVError):
         self.values: tuple[Any, ...] = values
         self.context = context
         self.key: bytes | None = None
+        self.collection: bytes | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.values, self.context), self.__dict__

@@ -539,7 +539,7 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             if is_copied:
                 require_merged(read)
         except MultipleValues as error:
-            error.key = entry.key
+            error.key, error.collection = entry.key, self._collection or None
             raise
         return value
 

@@ -540,7 +540,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             if is_copied:
                 require_merged(read)
         except MultipleValues as error:
-            error.key = entry.key
+            error.key, error.collection = entry.key, self._collection or None
             raise
         return value
 

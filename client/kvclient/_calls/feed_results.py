@@ -87,7 +87,7 @@ def change_of(wire: pb.KeyChange, error: KVError | None) -> Change[bytes, bytes]
     """Convert a change whose values have been assembled, or have failed with `error`."""
     if error is None and wire.siblings:
         error = MultipleValues(tuple(wire.siblings), wire.context)
-        error.key = wire.key
+        error.key, error.collection = wire.key, wire.collection or None
     kind = _KINDS[wire.kind]
     return Change(
         kind, wire.key, wire.collection or None, wire.type or None, wire.expired, wire.expires_ms,

@@ -102,18 +102,23 @@ def _listed(listing: Iterator[tuple[bytes, kvclient.Row]]) -> Iterator[Row | Mis
             return
         except kvclient.MultipleValues as several:
             why = f"{len(several.values)} concurrent values: merge them, or see `kvnode conflicts`"
-            yield Missing(several.key or b"", why)
+            yield Missing(several.key or b"", why, several.collection or b"")
             continue
         if len(value) > VALUE_MAX:
             size = terminal.size(len(value))
-            yield Missing(key, f"a value of {size} is too large to export: use `kvnode save`")
+            command = "get --in" if collection else "save"
+            why = f"a value of {size} is too large to export: use `kvnode {command}`"
+            yield Missing(key, why, collection)
         else:
             yield Row(key, value, expires_ms, collection)
 
 
 def _report_failure(row: Missing, number: int) -> None:
     if number <= SHOWN_MAX:
-        print(f"failed: {terminal.printable(row.key)}: {row.why}", file=sys.stderr)
+        name = terminal.printable(row.key)
+        if row.collection:
+            name += f" in collection {terminal.printable(row.collection)}"
+        print(f"failed: {name}: {row.why}", file=sys.stderr)
     elif number == SHOWN_MAX + 1:
         print("failed: … and more", file=sys.stderr)
 

@@ -70,6 +70,7 @@ class Missing(NamedTuple):
 
     key: bytes
     why: str
+    collection: bytes = b""
 
 
 def fields_of(row: Row, is_text: Callable[[str], bool]) -> dict[str, str]:

@@ -89,8 +89,23 @@ async def _save_files(
         saving = Saver(keyspace.stored(), os.fsencode(arguments.folder), tally, shown)
         await saving.run(keyspace.keys(arguments.prefix), arguments.prefix, jobs=arguments.jobs)
         if saving.typed_keys:
-            skipped = terminal.count(saving.typed_keys, "typed key")
-            print(f"note: skipped {skipped}; `kvnode export` writes those", file=sys.stderr)
+            _note_skipped(terminal.count(saving.typed_keys, "typed key"))
+        await _note_collections(keyspace, arguments.prefix)
+
+
+async def _note_collections(keyspace: kvclient.AsyncKeyspace, prefix: bytes) -> None:
+    """Mention the collections with a prefix. A failed search does not fail the finished save."""
+    try:
+        name = await anext(keyspace.collections(prefix), None)
+    except kvclient.KVError:
+        _note_skipped("collections, if there are any")
+        return
+    if name is not None:
+        _note_skipped(f"collections such as {terminal.printable(name)}")
+
+
+def _note_skipped(what: str) -> None:
+    print(f"note: skipped {what}; `kvnode export` writes those", file=sys.stderr)
 
 
 class Saver:

@@ -127,3 +127,32 @@ def test_load_then_save_reproduces_the_files(trio: Nodes, tmp_path: Path) -> Non
 
     assert (tmp_path / "out" / "large").read_bytes() == (folder / "large").read_bytes()
     assert (tmp_path / "out" / "sub" / "small").read_bytes() == b"1"
+
+
+def test_save_says_that_it_skips_the_collections_with_its_prefix(trio, tmp_path):
+    with trio.client() as client:
+        client.put("photos/cover", b"1")
+        client.collection("photos/summer").put("beach", b"2")
+
+    status, printed = trio.run("save", "photos/", str(tmp_path))
+    assert status == 0 and "photos/summer" in printed, printed
+    assert [each.name for each in tmp_path.iterdir()] == ["cover"]
+
+    status, printed = trio.run("save", "photos/c", str(tmp_path))
+    assert status == 0 and "skipped" not in printed, printed
+
+
+def test_export_names_the_collection_of_an_entry_that_it_cannot_write(trio):
+    with trio.client() as client:
+        client.create_keyspace("rooms", resolve="siblings")
+        wait_for_topology(client)
+        rooms = client.keyspace("rooms")
+        rooms.collection("lobby").put("topic", b"agreed")
+        for value in (b"a", b"b"):
+            rooms.collection("kitchen").put("topic", value, context=b"")
+
+    status, printed = trio.run("export", "--keyspace", "rooms")
+
+    (failure,) = [line for line in printed.splitlines() if line.startswith("failed:")]
+    assert status == 1 and "topic" in failure and "kitchen" in failure
+    assert "agreed" in printed
