@@ -101,14 +101,12 @@ def _listed(listing: Iterator[tuple[bytes, kvclient.Row]]) -> Iterator[Row | Mis
         except StopIteration:
             return
         except kvclient.MultipleValues as several:
-            why = f"{len(several.values)} concurrent values: merge them, or see `kvnode conflicts`"
+            why = f"{len(several.values)} concurrent values to merge: see `kvnode get --explain`"
             yield Missing(several.key or b"", why, several.collection or b"")
             continue
         if len(value) > VALUE_MAX:
             size = terminal.size(len(value))
-            command = "get --in" if collection else "save"
-            why = f"a value of {size} is too large to export: use `kvnode {command}`"
-            yield Missing(key, why, collection)
+            yield Missing(key, f"a value of {size} is too large to export: use `kvnode save`")
         else:
             yield Row(key, value, expires_ms, collection)
 

@@ -151,6 +151,8 @@ class Saver:
 
     def _place(self, name: bytes) -> bytes:
         """Return a file's path, and create its directory. Raises InvalidPath or OSError."""
+        if not name:
+            raise InvalidPath("a file is named by what follows the prefix: use a shorter prefix")
         parts = name.split(b"/")
         if b"\0" in name or any(part in (b"", b".", b"..") for part in parts):
             raise InvalidPath("the key is not a valid file name")

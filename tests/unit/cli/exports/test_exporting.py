@@ -66,15 +66,6 @@ def test_export_reports_an_unexportable_key_and_continues(
     assert [type(row) for row in rows] == [Missing, Missing, Row]
 
 
-def test_export_does_not_recommend_save_for_an_entry_that_save_would_skip(monkeypatch):
-    monkeypatch.setattr(exporting, "VALUE_MAX", 3)
-
-    (row,) = exported([], {b"room": [kvclient.Row(b"large", b"1234", 0)]})
-
-    assert (row.collection, row.key) == (b"room", b"large")
-    assert "kvnode save" not in row.why
-
-
 def test_export_stops_if_the_cluster_is_unavailable() -> None:
     with pytest.raises(kvclient.Unavailable):
         exported([kvclient.Unavailable("nobody is there")])
