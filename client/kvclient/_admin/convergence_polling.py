@@ -86,7 +86,8 @@ async def poll_until_converged(
             reported = found
         if left_s < LAST_S:
             raise _timeout_error(reported, timeout_s)
-        await asyncio.sleep(min(pause_s, left_s / 2))
+        await cluster.pause(min(pause_s, left_s / 2))
+        cluster.require_open()
         pause_s = min(2 * pause_s, bounds.converge_most_ms / 1000)
 
 

@@ -41,7 +41,8 @@ async def wait_changed(cluster: ClusterConnection, made: ChangeResult, timeout_s
             state = str(error)
         if loop.time() + pause_s >= deadline:
             raise Timeout(f"the change is not complete after {timeout_s:.3g} s: {state}")
-        await asyncio.sleep(pause_s)
+        await cluster.pause(pause_s)
+        cluster.require_open()
         pause_s = min(2 * pause_s, _PAUSES_S[1])
 
 

@@ -118,7 +118,12 @@ async def request_plan(
 
     try:
         answer = await first_answer(
-            addresses_to_try(cluster), attempt, timeout_s, stagger_s=STAGGER_S, pauses_s=PAUSES_S
+            addresses_to_try(cluster),
+            attempt,
+            timeout_s,
+            closed=cluster.closed,
+            stagger_s=STAGGER_S,
+            pauses_s=PAUSES_S,
         )
     except Unavailable as error:
         replies = with_node_ids(cluster, error.replies)

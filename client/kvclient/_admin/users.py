@@ -84,7 +84,12 @@ async def fetch_users(cluster: ClusterConnection, timeout_s: float) -> list[User
             raise
 
     answer = await first_answer(
-        addresses_to_try(cluster), attempt, timeout_s, stagger_s=STAGGER_S, pauses_s=PAUSES_S
+        addresses_to_try(cluster),
+        attempt,
+        timeout_s,
+        closed=cluster.closed,
+        stagger_s=STAGGER_S,
+        pauses_s=PAUSES_S,
     )
     if isinstance(answer, KVError):
         raise answer

@@ -125,8 +125,11 @@ class AsyncClient(
     async def close(self) -> None:
         """Disconnect. Calls in flight fail as if they had timed out. Closing twice is harmless.
 
-        It first waits, for at most the client's timeout, for locks that are being freed after a
-        cancellation. A lock that is still held is no longer renewed, and expires with its TTL.
+        A call that waits for the change feed, for convergence or for rebalancing raises
+        RuntimeError instead, as can any call that is between two requests.
+
+        Closing first waits, for at most the client's timeout, for locks that are being freed after
+        a cancellation. A lock that is still held is no longer renewed, and expires with its TTL.
 
         Raises:
             RuntimeError: The running event loop is not the one in which the client connected.

@@ -119,6 +119,9 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
     def close(self) -> None:
         """Close the connection. Calls in flight in other threads fail as if they had timed out.
 
+        A call that waits for the change feed, for convergence or for rebalancing raises
+        RuntimeError instead, as can any call that is between two requests.
+
         Closing twice is harmless. A lock that is still held is no longer renewed, and expires with
         its TTL.
         """

@@ -157,7 +157,7 @@ class Pipeline:
                 return self._results(cluster)
             if self._has_lost_quorum(loop.time() - began, cluster.bounds):
                 return self._results(cluster)
-            await asyncio.sleep(uniform(pause_s / 2, pause_s))
+            await cluster.pause(uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _PAUSES_S[1])
             if not (self._is_answered or cluster.is_closed):
                 await cluster.rediscover(deadline - loop.time())

@@ -10,10 +10,9 @@ from kvclient._calls.scan_pages import PAUSES_S, addresses_for
 from kvclient._calls.validation import Key
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.codec import time_left_ms
-from kvclient._transport.loop_thread import CLOSED
 from kvclient._transport.topology_change import with_node_ids
 from kvclient._transport.unary import first_answer
-from kvclient.errors import InvalidRequest, Reply, Unavailable
+from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
 
@@ -91,9 +90,7 @@ async def fetch_changes(
     wait_s = request.wait_ms / 1_000
     work_s = total_s - wait_s if total_s > wait_s else total_s
 
-    async def attempt(address: str, left_s: float) -> pb.ChangesResponse | Exception:
-        if cluster.is_closed:
-            return RuntimeError(CLOSED)
+    async def attempt(address: str, left_s: float) -> pb.ChangesResponse | KVError:
         sent = pb.ChangesRequest(cluster_id=cluster.cluster_id, epoch=cluster.topology.epoch)
         sent.MergeFrom(request)
         sent.region = cluster.engine.router.region
@@ -109,14 +106,20 @@ async def fetch_changes(
     addresses = addresses_for(cluster, request.keyspace, os.urandom(8))
     try:
         answer = await first_answer(
-            addresses, attempt, total_s, stagger_s=wait_s + _SLOW_S, pauses_s=PAUSES_S
+            addresses,
+            attempt,
+            total_s,
+            closed=cluster.closed,
+            stagger_s=wait_s + _SLOW_S,
+            pauses_s=PAUSES_S,
         )
     except Unavailable as error:
+        cluster.require_open()
         cluster.monitor.has_failed_call = True
         replies = with_node_ids(cluster, error.replies)
         raise Unavailable(
             f"no node could read the change feed: {format_causes(replies)}", replies=replies
         ) from None
-    if isinstance(answer, Exception):
+    if isinstance(answer, KVError):
         raise answer
     return answer

@@ -98,7 +98,13 @@ async def page_of(
         addresses.sort(key=lambda address: (address != preferred, address in shunned))
     try:
         answer = await first_answer(
-            addresses, attempt, timeout_s, stagger_s=_SLOW_S, pauses_s=PAUSES_S, give_up=give_up
+            addresses,
+            attempt,
+            timeout_s,
+            closed=cluster.closed,
+            stagger_s=_SLOW_S,
+            pauses_s=PAUSES_S,
+            give_up=give_up,
         )
     except Unavailable as error:
         cluster.monitor.has_failed_call = True
@@ -148,7 +154,12 @@ async def restore_page(
     addresses = addresses_for(cluster, request.keyspace, first.collection or first.key)
     try:
         answer = await first_answer(
-            addresses, attempt, timeout_s, stagger_s=_WRITES_S, pauses_s=PAUSES_S
+            addresses,
+            attempt,
+            timeout_s,
+            closed=cluster.closed,
+            stagger_s=_WRITES_S,
+            pauses_s=PAUSES_S,
         )
         if isinstance(answer, KVError):
             raise answer

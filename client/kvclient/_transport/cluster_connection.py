@@ -30,6 +30,7 @@ from kvclient._transport.auth_check import Rejection
 from kvclient._transport.call_methods import COMMANDS, FEEDS, SCANS
 from kvclient._transport.call_streams import CallStreams
 from kvclient._transport.conflict_merge import merged_conflicts
+from kvclient._transport.loop_thread import CLOSED
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.region_monitor import RegionMonitor
 from kvclient._transport.topology_codec import status_of, topology_of
@@ -91,7 +92,8 @@ class ClusterConnection:
         """The running task that looks up the current addresses of unresponsive members. Concurrent
         callers share it.
         """
-        self.is_closed = False
+        self.closed: asyncio.Future[None] = self._loop.create_future()
+        """Completes when the client closes, to wake the calls that are waiting."""
         self.engine = Engine(
             session=session,
             rng=Random(),
@@ -207,6 +209,7 @@ class ClusterConnection:
             addresses,
             send,
             timeout_s,
+            closed=self.closed,
             stagger_s=bounds.seed_stagger_ms / 1000,
             pauses_s=pauses_s if retries else None,
         )
@@ -494,11 +497,25 @@ class ClusterConnection:
 
     # ---- timers, tasks and shutdown ----
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the connection has been stopped."""
+        return self.closed.done()
+
+    def require_open(self) -> None:
+        """Raise RuntimeError if the client is closed."""
+        if self.is_closed:
+            raise RuntimeError(CLOSED)
+
+    async def pause(self, seconds: float) -> None:
+        """Sleep between two attempts of a call, but no longer than the client stays open."""
+        await asyncio.wait((self.closed,), timeout=seconds)
+
     def stop(self) -> None:
         """Fail the pending operations, and cancel all streams and tasks. Idempotent."""
         if self.is_closed:
             return
-        self.is_closed = True
+        self.closed.set_result(None)
         self.engine.close()
         for timer in (self._timer, self._rediscovery):
             if timer is not None:

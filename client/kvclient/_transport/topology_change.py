@@ -120,6 +120,7 @@ async def make(
             addresses_to_try(cluster),
             attempts.send,
             timeout_s,
+            closed=cluster.closed,
             stagger_s=STAGGER_S,
             pauses_s=PAUSES_S,
         )

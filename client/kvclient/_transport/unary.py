@@ -1,7 +1,7 @@
 """Unary calls about the cluster, sent to one node or to several until one responds.
 
 Invariants:
-- No call waits beyond its timeout.
+- No call waits beyond its timeout, and none is retried after its client has closed.
 - When one node responds, the requests to the others are cancelled.
 - A node that may only be starting is retried. A node that failed for another reason is not.
 - If no node responds, the error lists the addresses that were tried.
@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeAlias, TypeVar
 
+from kvclient._routing.retry import WAS_CLOSED
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded, is_denial, login_failure
@@ -49,6 +50,7 @@ async def first_answer(
     request: Request[T],
     timeout_s: float,
     *,
+    closed: asyncio.Future[None],
     stagger_s: float,
     pauses_s: tuple[float, float] | None = None,
     give_up: GiveUp | None = None,
@@ -60,6 +62,7 @@ async def first_answer(
         addresses: The nodes to try, in order.
         request: Sends the request to one node.
         timeout_s: The timeout for the whole call.
+        closed: Completes when the client closes, which ends the call as its timeout would.
         stagger_s: How long to wait for a slow node before also trying the next.
         pauses_s: The first and the maximum backoff for retrying a node that is unreachable or not
             ready. The backoff doubles each time. None disables retries.
@@ -72,7 +75,13 @@ async def first_answer(
         PermissionDenied: A node denied the request, and no node answered it.
     """
     race = _Race(
-        addresses, request, timeout_s, stagger_s=stagger_s, pauses_s=pauses_s, give_up=give_up
+        addresses,
+        request,
+        timeout_s,
+        closed=closed,
+        stagger_s=stagger_s,
+        pauses_s=pauses_s,
+        give_up=give_up,
     )
     try:
         return await race.winner()
@@ -89,12 +98,14 @@ class _Race(Generic[T]):
         request: Request[T],
         timeout_s: float,
         *,
+        closed: asyncio.Future[None],
         stagger_s: float,
         pauses_s: tuple[float, float] | None,
         give_up: GiveUp | None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._request = request
+        self._closed = closed
         self._stagger_s = stagger_s
         self._pauses_s = pauses_s
         self._give_up = give_up
@@ -117,7 +128,7 @@ class _Race(Generic[T]):
 
     async def winner(self) -> T:
         """Return the first response, or raise the errors listed in `first_answer`."""
-        while (now := self._loop.time()) < self._ends_at:
+        while (now := self._loop.time()) < self._ends_at and not self._closed.done():
             self._send_next(now)
             is_final = self._login_failure or self._denial
             if not self._in_flight and (is_final or not self._retry_at) and not self._fresh:
@@ -157,12 +168,14 @@ class _Race(Generic[T]):
                 woken.set_result(None)
 
         timer = self._loop.call_later(wait_s, wake)
+        self._closed.add_done_callback(wake)
         for task in self._in_flight:
             task.add_done_callback(wake)
         try:
             await woken
         finally:
             timer.cancel()
+            self._closed.remove_done_callback(wake)
             for task in self._in_flight:
                 task.remove_done_callback(wake)
         for task in [task for task in self._in_flight if task.done()]:
@@ -203,6 +216,8 @@ class _Race(Generic[T]):
         for address in (*self._in_flight.values(), *self._fresh):
             self._replies.setdefault(address, Reply(address, "pending", after_ms))
         every = tuple(self._replies.values())
+        if self._closed.done():
+            every = tuple(Reply(each.node, f"unreached: {WAS_CLOSED}", after_ms) for each in every)
         if self._denial:
             return PermissionDenied(self._denial, replies=every)
         if self._login_failure:

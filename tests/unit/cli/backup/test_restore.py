@@ -23,6 +23,7 @@ from kvnode.core.versions.saved import SavedVersion
 from kvproto import parts, uploads
 from kvproto.expiry import NEVER
 from kvproto.status import Code, Status, StreamEnded
+from tests.support.fakes.closing import NEVER_CLOSED
 from tests.unit.cli.backup.builders import space
 
 
@@ -219,7 +220,9 @@ def test_a_failed_restore_gives_the_reason_of_the_nodes_once(folder, status):
         raise StreamEnded(*status)
 
     with pytest.raises(KVError) as caught:
-        asyncio.run(first_answer(["a:1", "b:1", "c:1"], refuse, 60, stagger_s=0.001))
+        asyncio.run(
+            first_answer(["a:1", "b:1", "c:1"], refuse, 60, closed=NEVER_CLOSED, stagger_s=0.001)
+        )
     snapshot = Snapshot(name="1", cluster="c", cluster_id="", ended="")
 
     message = str(Restorer(folder).failure(caught.value, snapshot, 5))

@@ -13,6 +13,7 @@ from kvclient._calls import scan_pages
 from kvclient._transport import topology_change
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded, Unanswered
+from tests.support.fakes.closing import NEVER_CLOSED
 from tests.support.fakes.cluster import Break, FakeCluster, Hold, Refuse
 
 NO_MAJORITY = grpc.StatusCode.UNAVAILABLE, "1 of 3 members reached, 2 are needed"
@@ -207,6 +208,7 @@ def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails
         raise StreamEnded(Code.UNAUTHENTICATED, "wrong name or password")
 
     cluster = SimpleNamespace(
+        closed=NEVER_CLOSED,
         unary=SimpleNamespace(call=call),
         cluster_id=b"",
         seeds=("first", "second"),
@@ -252,6 +254,7 @@ def test_a_refusal_is_reported_only_if_the_request_to_another_node_was_refused_t
         return response(epoch=2)
 
     cluster = SimpleNamespace(
+        closed=NEVER_CLOSED,
         unary=SimpleNamespace(call=call, tls=None),
         cluster_id=b"",
         seeds=("slow", "refusing"),
@@ -282,7 +285,7 @@ def test_a_refused_restore_is_uncertain_after_an_unanswered_request(first, outco
         raise first if address == "first" else StreamEnded(Code.NOT_FOUND, "no such keyspace")
 
     monkeypatch.setattr(scan_pages, "addresses_for", lambda *_: ["first", "second"])
-    cluster = SimpleNamespace(unary=SimpleNamespace(call=call))
+    cluster = SimpleNamespace(closed=NEVER_CLOSED, unary=SimpleNamespace(call=call))
     request = pb.RestoreRequest(entries=[pb.ListEntry(key=b"k")])
     with pytest.raises(kvclient.UnknownKeyspace) as caught:
         asyncio.run(scan_pages.restore_page(cluster, request, 30.0))

@@ -17,8 +17,10 @@ from kvclient.bounds import BOUNDS
 class FakeCluster(ClusterConnection):
     """A connection that only records whether it was closed."""
 
+    is_closed = False
+
     def __init__(self) -> None:
-        self.is_closed = False
+        pass
 
     async def close(self) -> None:
         self.is_closed = True

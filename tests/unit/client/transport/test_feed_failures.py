@@ -9,6 +9,7 @@ from kvclient._calls import feed_pages
 from kvclient.errors import Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
+from tests.support.fakes.closing import NEVER_CLOSED
 
 
 @pytest.mark.slow
@@ -19,7 +20,8 @@ def test_a_cause_is_named_once_and_a_retry_that_times_out_does_not_hide_it(monke
         raise errors.pop() if errors else StreamEnded(Code.DEADLINE_EXCEEDED, "late")
 
     cluster = SimpleNamespace(
-        is_closed=False,
+        closed=NEVER_CLOSED,
+        require_open=lambda: None,
         engine=SimpleNamespace(router=SimpleNamespace(region="default")),
         monitor=SimpleNamespace(),
         cluster_id=b"",
