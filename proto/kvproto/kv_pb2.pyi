@@ -647,6 +647,7 @@ class ListRequest(_message.Message):
     REGION_FIELD_NUMBER: _builtins.int
     FIRST_TOKEN_FIELD_NUMBER: _builtins.int
     END_TOKEN_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     collection: _builtins.bytes
@@ -689,6 +690,8 @@ class ListRequest(_message.Message):
     `first_token`, unless the cursor is beyond it, and stops before `end_token`, where 0 means no bound.
     """
     end_token: _builtins.int
+    epoch: _builtins.int
+    """Optional: a node that lacks the keyspace, and whose topology is older than this, responds with UNAVAILABLE."""
     @_builtins.property
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """Lists only: as in PipelineRequest, under the operation id 0."""
@@ -717,10 +720,11 @@ class ListRequest(_message.Message):
         region: _builtins.str = ...,
         first_token: _builtins.int = ...,
         end_token: _builtins.int = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "consistency", b"consistency", "cursor", b"cursor", "end", b"end", "end_token", b"end_token", "first_token", b"first_token", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "region", b"region", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "consistency", b"consistency", "cursor", b"cursor", "end", b"end", "end_token", b"end_token", "epoch", b"epoch", "first_token", b"first_token", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "region", b"region", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1010,12 +1014,15 @@ class RestoreRequest(_message.Message):
     ENTRIES_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     generation: _builtins.int
     """As in Puts."""
     region: _builtins.str
     """The region whose replicas `local` uses. Empty means the node's."""
+    epoch: _builtins.int
+    """As in ChangesRequest."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]:
         """Only `key`, `collection` and `value` are used."""
@@ -1027,10 +1034,11 @@ class RestoreRequest(_message.Message):
         entries: _abc.Iterable[Global___ListEntry] | None = ...,
         generation: _builtins.int = ...,
         region: _builtins.str = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "generation", b"generation", "keyspace", b"keyspace", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "epoch", b"epoch", "generation", b"generation", "keyspace", b"keyspace", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2118,6 +2126,7 @@ class CommandsRequest(_message.Message):
     CANCEL_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Returned in the response. The running requests of a stream need different ids."""
     keyspace: _builtins.str
@@ -2135,6 +2144,8 @@ class CommandsRequest(_message.Message):
     """As in GetRequest."""
     region: _builtins.str
     """As in PipelineRequest."""
+    epoch: _builtins.int
+    """As in ListRequest."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
         """At most 1,024."""
@@ -2150,10 +2161,11 @@ class CommandsRequest(_message.Message):
         cancel: _builtins.bool = ...,
         consistency: _builtins.str = ...,
         region: _builtins.str = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "consistency", b"consistency", "id", b"id", "keyspace", b"keyspace", "region", b"region", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "consistency", b"consistency", "epoch", b"epoch", "id", b"id", "keyspace", b"keyspace", "region", b"region", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

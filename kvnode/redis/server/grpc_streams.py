@@ -26,7 +26,7 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.call_stream import CallStream, Delivery
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.unary import parse
-from kvnode.runtime.clients.validation import InvalidOperation
+from kvnode.runtime.clients.validation import InvalidOperation, require_epoch
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
 from kvproto import kv_pb2
@@ -153,11 +153,13 @@ class _CommandStream(CallStream[_Response]):
 
     def _admit(self, message: kv_pb2.CommandsRequest, size: int) -> None:
         """Raise InvalidOperation if the node must not run a request now."""
-        limits = self._host.limits
-        if message.cluster_id not in (b"", self._host.node.topology.cluster_id):
+        limits, topology = self._host.limits, self._host.node.topology
+        if message.cluster_id not in (b"", topology.cluster_id):
             raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
         if why := self._host.why_unable() or self._why_sent_away:
             raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
+        if topology.keyspace(message.keyspace or DEFAULT_KEYSPACE) is None:
+            require_epoch(topology, message.epoch)
         if message.consistency and message.consistency not in [*Consistency]:
             text = f"consistency must be local, global or each, got {message.consistency[:32]!r}"
             raise InvalidOperation(text)

@@ -23,7 +23,7 @@ from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.clients.feed_cursors import open_cursor, seal_cursor
 from kvnode.runtime.clients.requests import FeedRequest
 from kvnode.runtime.clients.rights.permits import require
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, require_epoch
 from kvnode.runtime.waits import Waits
 
 FEED_CALLS_MAX = 1_024
@@ -117,17 +117,11 @@ class FeedService:
     def _require_available(self, request: FeedRequest, *, is_internal: bool) -> None:
         if why := self._why_closed():
             raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
-        self._require_epoch(request.epoch)
+        require_epoch(self._validator.topology, request.epoch)
         if len(self._calls) >= FEED_CALLS_MAX and not is_internal:
             self.refused += 1
             text = f"this node serves at most {FEED_CALLS_MAX:,} calls of the change feed at once"
             raise InvalidOperation(text, ErrorCode.OVERLOADED)
-
-    def _require_epoch(self, epoch: int) -> None:
-        """Refuse a call that may depend on a keyspace or feed that this node does not know yet."""
-        if epoch > self._validator.topology.epoch:
-            text = f"this node has not received topology version (epoch) {epoch} yet"
-            raise InvalidOperation(text, ErrorCode.UNAVAILABLE)
 
     async def _run(
         self, valid: ChangesRequest, request: FeedRequest, principal: Principal
@@ -159,7 +153,7 @@ class FeedService:
         name = request.keyspace or DEFAULT_KEYSPACE
         if request.cursor:
             cursor, epoch = open_cursor(validator, request)
-            self._require_epoch(epoch)
+            require_epoch(validator.topology, epoch)
             if validator.topology.keyspace(name) is None:
                 text = f"the cursor has expired, because keyspace {name!r} was dropped"
                 raise InvalidOperation(text, ErrorCode.CURSOR_EXPIRED)

@@ -154,6 +154,8 @@ class ScanRequest(NamedTuple):
     """A page of a keyspace ends before this token, unless it is 0."""
     is_use: bool = True
     """Whether the read counts for the order of eviction."""
+    epoch: int = 0
+    """The epoch of the caller's topology, if it has one."""
 
 
 class ScanResult(NamedTuple):

@@ -51,7 +51,7 @@ def build_scan(
     Raises:
         InvalidOperation: A field is invalid.
     """
-    keyspace, what = validator.keyspace(request.keyspace), request.what
+    keyspace, what = validator.keyspace(request.keyspace, request.epoch), request.what
     # Validate the quorum and the collection name as for a get.
     key = request.collection or b"any"
     r = validator.build_get(op_id, keyspace, key, b"", request.r, deadline_us, b"", b"", False, 0).r

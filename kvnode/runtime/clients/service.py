@@ -55,7 +55,7 @@ from kvnode.runtime.clients.request_codec import (
 )
 from kvnode.runtime.clients.stream_pairs import StreamPairs
 from kvnode.runtime.clients.unary import Context, UnaryCalls, parse
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, retryable
 from kvnode.runtime.clock import Timer
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
@@ -407,11 +407,7 @@ class ClientService:
         if stream.epoch < epoch:
             stream.epoch = epoch
             self._request_topology()
-        behind = f"this node has not received topology version (epoch) {epoch} yet"
-        return [
-            each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")
-            for each in failures
-        ]
+        return retryable(failures, epoch)
 
     def _refuse_unread(self, stream: ClientStream, request: kv_pb2.PipelineRequest) -> int:
         """Reject a frame's operations undecoded if the client's queue is full.

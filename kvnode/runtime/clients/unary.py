@@ -53,7 +53,7 @@ from kvnode.runtime.clients.requests import (
     WriteResult,
 )
 from kvnode.runtime.clients.restores import check_typed_writes, restored_writes
-from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node, require_epoch
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.tracing import trace_of
@@ -277,6 +277,7 @@ class UnaryCalls:
 
     async def _restore(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.RestoreRequest, data, context)
+        require_epoch(self._validator.topology, request.epoch)
         writes, expired = restored_writes(request, now_ms=wall_ms())
         check_typed_writes(self._validator, writes, wall_ms() + self._limits.max_skew_ms)
         if request.region:

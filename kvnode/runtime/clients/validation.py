@@ -127,14 +127,15 @@ class Validator:
             _check_level(topology, keyspace, scope)
         return scope
 
-    def keyspace(self, name: str) -> Keyspace:
+    def keyspace(self, name: str, epoch: int = 0) -> Keyspace:
         """Return the keyspace with this name. An empty name means "default".
 
         Raises:
-            InvalidOperation: There is no such keyspace.
+            InvalidOperation: There is no such keyspace, or it may exist in the caller's `epoch`.
         """
         found = self._topology().keyspace(name or "default")
         if found is None:
+            require_epoch(self._topology(), epoch)
             raise InvalidOperation(_unknown_keyspace(name), ErrorCode.UNKNOWN_KEYSPACE)
         return found
 
@@ -340,6 +341,25 @@ def rejection(op: ClientGet | ClientWrite | ClientList, code: ErrorCode, why: st
     """Return the failure of an operation that has had no effect."""
     outcome = Outcome.NOT_APPLIED if isinstance(op, ClientWrite) else Outcome.NONE
     return Failure(op.id, code, outcome, why, 0, ())
+
+
+def require_epoch(topology: Topology, epoch: int) -> None:
+    """Raise InvalidOperation if the caller's topology is newer, so that it tries another node."""
+    if epoch > topology.epoch:
+        raise InvalidOperation(_epoch_not_received(epoch), ErrorCode.UNAVAILABLE)
+
+
+def retryable(failures: list[Failure], epoch: int) -> list[Failure]:
+    """Make validation failures retryable, because the requests may be valid in a newer epoch."""
+    behind = _epoch_not_received(epoch)
+    return [
+        each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")
+        for each in failures
+    ]
+
+
+def _epoch_not_received(epoch: int) -> str:
+    return f"this node has not received topology version (epoch) {epoch} yet"
 
 
 def name_node(validator: Validator, number: int) -> str:

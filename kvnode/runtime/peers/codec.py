@@ -54,7 +54,7 @@ from kvnode.runtime.clients.request_codec import (
     encode_failure,
     encode_forwards,
 )
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, retryable
 from kvnode.runtime.peers.ballot_codec import ControlEvent, decode_control, encode_control
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,
@@ -147,8 +147,8 @@ class PeerCodec:
     ) -> tuple[PeerRequests, list[Failure]]:
         """Return the frame's requests, and a failure for each forwarded write that is invalid here.
 
-        A forwarded write can fail validation because this node's limits may differ from the
-        sender's.
+        A forwarded write can fail validation because this node's limits or topology may differ from
+        the sender's.
 
         Raises:
             BadFrame: The columns are inconsistent, or there are too many operations.
@@ -169,6 +169,8 @@ class PeerCodec:
                     is_forwarded=True,
                     region=forwards.region[:] or "",
                 )
+                if failures and frame.epoch > self._validator.topology.epoch:
+                    failures = retryable(failures, frame.epoch)
                 if forwards.at_ms:
                     requests.forwards = _with_moments(requests.forwards, forwards)
         except InvalidOperation as exc:

@@ -47,6 +47,7 @@ def run(commands, *answers, repeat_writes=True, timeout_s=60):
     ]
     cluster = SimpleNamespace(
         is_closed=False,
+        epoch=1,
         pause=asyncio.sleep,
         bounds=kvclient.Bounds(),
         monitor=SimpleNamespace(),

@@ -134,6 +134,7 @@ def test_expired_deadline_is_sent_as_zero_time_remaining() -> None:
 
 def test_forwarded_write_that_exceeds_local_limits_fails_alone() -> None:
     frame = sent(put("good", id=1), put("large", b"v" * 100, id=2))
+    frame.epoch = validator().topology.epoch
     strict = PeerCodec(validator(value_bytes=10), lambda: NOW)
     found, (failure,) = strict.requests(1, frame)
     assert [one.id for one in found.forwards] == [1]

@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from kvnode.core.base.batch import WriteBatch
+from kvnode.core.base.codes import ErrorCode
 from kvnode.core.constants import INBOX_EVENTS_MAX
 from kvnode.core.messages.events import (
     Instant,
@@ -565,6 +566,19 @@ async def test_draining_node_rejects_forwarded_writes_but_serves_replica_request
         if not answer.HasField("read_replies"):
             answer = await next_response(talk)
         assert list(answer.read_replies.id) == [6]
+
+
+@pytest.mark.parametrize(
+    ("epoch", "code"), [(1, ErrorCode.UNKNOWN_KEYSPACE), (2, ErrorCode.UNAVAILABLE)]
+)
+async def test_a_forwarded_write_can_be_retried_if_its_keyspace_may_be_new(epoch, code):
+    sent = peer_pb2.PeerFrame.FromString(requests(put(id=7), epoch=epoch))
+    sent.forwards.keyspaces[:] = ["new"]
+    async with Site() as site:
+        talk = await linked(site)
+        await talk.send(sent.SerializeToString())
+        (failure,) = (await next_response(talk)).forward_failures
+    assert (failure.id, failure.code) == (7, code)
 
 
 async def test_no_frame_is_processed_after_end_streams() -> None:

@@ -1,0 +1,36 @@
+"""A node that has missed the creation of a keyspace makes no call on that keyspace fail."""
+
+import pytest
+
+import kvclient
+from kvclient._calls.scan_pages import restore_page
+from kvclient.testing import Cluster
+from kvproto import kv_pb2 as pb
+
+pytestmark = pytest.mark.slow
+
+
+def restore(db, keyspace, entry):
+    request = pb.RestoreRequest(keyspace=keyspace, entries=[entry])
+    db._connection.call(lambda cluster, left_s: restore_page(cluster, request, left_s), None)
+
+
+def test_a_new_keyspace_is_usable_while_a_node_is_cut_off():
+    names = [f"k{number}" for number in range(20)]
+    with Cluster(3) as cluster, cluster.client(timeout=30) as db:
+        db.put_many(dict.fromkeys(names, b"v"))
+        saved = db._connection.page(pb.ListRequest(what=pb.LIST_RECORDS), None).entries
+        cluster.isolate("n3")  # The client still reaches it.
+        db.create_keyspace("new")
+        new = db.keyspace("new")
+
+        for entry in saved:
+            restore(db, "new", entry)
+        assert new.count() == len(saved)
+        for name in names:
+            new.hash(f"hash {name}")["field"] = b"v"
+            assert new.hash(f"hash {name}")["field"] == b"v"
+            assert list(new.collection(name).range()) == []
+
+        with pytest.raises(kvclient.UnknownKeyspace):
+            db.keyspace("never").count()
