@@ -11,14 +11,11 @@ from typing import TYPE_CHECKING
 from kvclient._admin.transfers import Transfers, transfers_of
 from kvclient._transport.topology_change import (
     OLD,
-    PAUSES_S,
-    STAGGER_S,
-    addresses_to_try,
+    call_any_node,
     format_replies,
     upgrade_needed,
     with_node_ids,
 )
-from kvclient._transport.unary import first_answer
 from kvclient.errors import InvalidRequest, Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.change_syntax import AND, read_changes
@@ -117,14 +114,7 @@ async def request_plan(
             raise
 
     try:
-        answer = await first_answer(
-            addresses_to_try(cluster),
-            attempt,
-            timeout_s,
-            closed=cluster.closed,
-            stagger_s=STAGGER_S,
-            pauses_s=PAUSES_S,
-        )
+        answer = await call_any_node(cluster, attempt, timeout_s)
     except Unavailable as error:
         replies = with_node_ids(cluster, error.replies)
         raise Unavailable(

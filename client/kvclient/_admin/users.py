@@ -13,8 +13,7 @@ from typing import Literal, TypeAlias, get_args
 from kvclient._calls import validation
 from kvclient._calls.validation import Key
 from kvclient._transport.cluster_connection import ClusterConnection
-from kvclient._transport.topology_change import PAUSES_S, STAGGER_S, addresses_to_try
-from kvclient._transport.unary import first_answer
+from kvclient._transport.topology_change import call_any_node
 from kvclient.errors import InvalidRequest, KVError
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
@@ -83,14 +82,7 @@ async def fetch_users(cluster: ClusterConnection, timeout_s: float) -> list[User
                 return InvalidRequest(ended.status.details)
             raise
 
-    answer = await first_answer(
-        addresses_to_try(cluster),
-        attempt,
-        timeout_s,
-        closed=cluster.closed,
-        stagger_s=STAGGER_S,
-        pauses_s=PAUSES_S,
-    )
+    answer = await call_any_node(cluster, attempt, timeout_s)
     if isinstance(answer, KVError):
         raise answer
     return [_user(each) for each in answer.users]

@@ -15,11 +15,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from kvclient._routing.operation import ConnectionState
 from kvclient._transport.codec import time_left_ms
-from kvclient._transport.unary import UnaryCaller, first_answer
+from kvclient._transport.unary import Request, UnaryCaller, first_answer
 from kvclient.errors import (
     InvalidRequest,
     KVError,
@@ -38,6 +38,8 @@ from kvproto.tls import basic
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
+
+T = TypeVar("T")
 
 STAGGER_S = 1.0
 """Seconds without a response after which a topology change is also sent to the next node. Consensus
@@ -116,14 +118,7 @@ async def make(
         cluster.unary,
     )
     try:
-        answer = await first_answer(
-            addresses_to_try(cluster),
-            attempts.send,
-            timeout_s,
-            closed=cluster.closed,
-            stagger_s=STAGGER_S,
-            pauses_s=PAUSES_S,
-        )
+        answer = await call_any_node(cluster, attempts.send, timeout_s)
     except Unavailable as unavailable:
         raise attempts.failure(with_node_ids(cluster, unavailable.replies)) from None
     except PermissionDenied as denial:
@@ -139,6 +134,18 @@ async def make(
     if answer is not None:
         cluster.on_topology(answer)
     return MadeChange(attempts.epoch, has_ended_login=answer is None)
+
+
+async def call_any_node(cluster: ClusterConnection, request: Request[T], timeout_s: float) -> T:
+    """Return the first response to an administrative request. See `first_answer` for the errors."""
+    return await first_answer(
+        addresses_to_try(cluster),
+        request,
+        timeout_s,
+        closed=cluster.closed,
+        stagger_s=STAGGER_S,
+        pauses_s=PAUSES_S,
+    )
 
 
 def addresses_to_try(cluster: ClusterConnection) -> list[str]:

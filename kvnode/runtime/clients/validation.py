@@ -131,7 +131,8 @@ class Validator:
         """Return the keyspace with this name. An empty name means "default".
 
         Raises:
-            InvalidOperation: There is no such keyspace, or it may exist in the caller's `epoch`.
+            InvalidOperation: This node has no such keyspace. The error is retryable if the caller's
+                `epoch` is newer than the node's.
         """
         found = self._topology().keyspace(name or "default")
         if found is None:

@@ -1,4 +1,4 @@
-"""A stand-in for `ClusterConnection.closed`, for fake connections made outside an event loop."""
+"""A fake `ClusterConnection.closed`, which needs no event loop."""
 
 from types import SimpleNamespace
 
