@@ -44,6 +44,8 @@ from kvproto.status import Code, StreamEnded
 from kvproto.tls import TLS
 
 REDISCOVER_S = 0.5
+CUT_OFF_SEED_S = 1.0
+"""The longest wait, in seconds, for the other members' topologies if the seed is cut off."""
 HINTS_S = 1.0
 """The timeout, in seconds, for asking a node whether it holds hints."""
 HINTS_PAUSE_S = 0.05
@@ -132,7 +134,8 @@ class ClusterConnection:
     async def connect(self, timeout_s: float) -> None:
         """Fetch the topology and the time from the first seed that responds.
 
-        Seeds are retried until the timeout, because they may still be starting.
+        Seeds are retried until the timeout, because they may still be starting. A seed that reaches
+        no majority may have missed changes, so the other members are then asked for their topology.
 
         Raises:
             Unavailable: No seed responded. The message lists the addresses that were tried.
@@ -144,6 +147,7 @@ class ClusterConnection:
             self.seeds, self.unary.seed_info, timeout_s, retries=True
         )
         known = topology_of(topology)
+        is_seed_cut_off = 2 * sum(each.state != "up" for each in status.peers) >= len(known.members)
         of_seeds = await self._seed_regions(known, {address: status.node}, deadline)
         self._regions = self._regions._replace(region=own_region(self._regions, known, of_seeds))
         self.engine.router.move_to(own := self._regions.region)
@@ -157,6 +161,9 @@ class ClusterConnection:
         self.engine.clock.set_max_skew(status.limits.get("max_skew_ms", self.bounds.skew_ms))
         self.engine.clock.observe(status.hlc, status.wall_ms, self._loop.time(), number)
         self._install(known)
+        if is_seed_cut_off:
+            wait_s = min(CUT_OFF_SEED_S, (deadline - self._loop.time()) / 4)
+            await self.refresh(max(LEAST_S, wait_s), skips_down=False)
         if failover := self._regions.failover:
             # This is no error, because applications must still start after a region was removed.
             if unknown := [name for name in failover if name not in known.region_names]:
@@ -470,11 +477,11 @@ class ClusterConnection:
         await self._first(addresses, fetch, timeout_s)
         return True
 
-    async def refresh(self, timeout_s: float) -> bool:
+    async def refresh(self, timeout_s: float, *, skips_down: bool = True) -> bool:
         """Fetch the topology from all members, and apply the newest. Return whether any sent it."""
         request = pb.GetTopologyRequest()
         answers = await self.call_members(
-            "GetTopology", request, pb.Topology, timeout_s, skips_down=True
+            "GetTopology", request, pb.Topology, timeout_s, skips_down=skips_down
         )
         known = [answer for answer in answers.values() if answer is not None]
         self.on_topology(max(known, key=lambda each: each.epoch, default=pb.Topology()))

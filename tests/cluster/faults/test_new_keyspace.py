@@ -6,6 +6,7 @@ import kvclient
 from kvclient._calls.scan_pages import restore_page
 from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
+from tests.support.processes.cluster_state import wait_noticed
 
 pytestmark = pytest.mark.slow
 
@@ -34,3 +35,17 @@ def test_a_new_keyspace_is_usable_while_a_node_is_cut_off():
 
         with pytest.raises(kvclient.UnknownKeyspace):
             db.keyspace("never").count()
+
+
+def test_a_client_whose_seed_is_cut_off_knows_a_new_keyspace(monkeypatch):
+    monkeypatch.setattr("kvclient._transport.cluster_connection.CUT_OFF_SEED_S", 10)
+    with Cluster(3) as cluster, cluster.client(timeout=30) as db:
+        cluster.isolate("n3")
+        majority = frozenset({"n1", "n2"})
+        wait_noticed(cluster, {"n1": majority, "n2": majority, "n3": frozenset({"n3"})})
+        db.create_keyspace("new")
+        db.keyspace("new").put("k", b"v")
+
+        with kvclient.Client(cluster.seeds.split(",")[2], timeout=30) as late:
+            assert "new" in late.topology.keyspaces  # A backup saves the keyspaces listed here.
+            assert list(late.keyspace("new").keys()) == [b"k"]
