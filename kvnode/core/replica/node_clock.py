@@ -331,8 +331,11 @@ class NodeClock:
             if runs := [(first, last) for first, last in _RUN.iter_unpack(value[_VALUE.size :])]:
                 self._above[place] = runs
 
-    def drop(self, partition: Partition) -> None:
-        """Discard the clock of a partition whose records were lost or removed."""
+    def drop(self, partition: Partition, *, keep: int | None = None) -> None:
+        """Discard the clock of a partition whose records were lost or removed.
+
+        `keep` names an actor whose entry stays, because none of its writes was lost.
+        """
         self.drop_bridges(partition)
         self._drops[partition] = self.drops_of(partition) + 1
         self._reports.pop(partition, None)
@@ -341,6 +344,9 @@ class NodeClock:
         if partition in self._terms:
             self._changed[partition, _TERM] = None
         for actor in self._actors.pop(partition, ()):
+            if actor == keep:
+                self._actors[partition] = {actor: None}
+                continue
             place = (partition, actor)
             del self._floor[place]
             self._above.pop(place, None)

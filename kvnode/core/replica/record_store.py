@@ -620,20 +620,6 @@ class RecordStore:
 
     # ---- damage --------------------------------------------------------------------------
 
-    def mark_unproven(self, partitions: Iterable[Partition]) -> None:
-        """Mark partitions as possibly lacking acknowledged writes (unproven), and discard their
-        node clocks, because records may have been lost.
-
-        The change is saved with the next write batch. Anti-entropy then lets the partitions catch
-        up.
-        """
-        doubted = list(partitions)
-        owned = frozenset(self.proofs.owned())
-        for partition in doubted:
-            self.node_clock.drop(partition)
-            self.marks.drop_closed(partition)
-        self.proofs.mark_unproven(partition for partition in doubted if partition in owned)
-
     def note_lost(self, key: StorageKey) -> None:
         """Discard the node clock of a damaged record's partition, because the clock may list writes
         as seen that were lost with the record.

@@ -14,7 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple, assert_never
 
@@ -225,6 +225,24 @@ class Replica(RecordStore):
                 for old, new in copies
             ):
                 self._issuer.retire(partition)
+
+    def mark_unproven(self, partitions: Iterable[Partition]) -> None:
+        """Mark partitions as possibly lacking acknowledged writes (unproven), and discard their
+        node clocks, because records may have been lost.
+
+        Each clock keeps the entry of the current actor, which is retired if one of its writes is
+        lost. A peer can report a rollback long after the start, and no other node could fill the
+        gap of a write that this node has superseded in the meantime.
+
+        The change is saved with the next write batch. Anti-entropy then lets the partitions catch
+        up.
+        """
+        doubted = list(partitions)
+        owned = frozenset(self.proofs.owned())
+        for partition in doubted:
+            self.node_clock.drop(partition, keep=self.last_own(partition).actor)
+            self.marks.drop_closed(partition)
+        self.proofs.mark_unproven(partition for partition in doubted if partition in owned)
 
     def note_lost(self, key: StorageKey) -> None:
         """Discard the node clock of a damaged record's partition, and retire its actor, because the

@@ -112,7 +112,7 @@ def _never_unproven() -> Sequence[Place]:
     """A node whose store was restored, wiped or damaged does not mark its partitions as possibly
     missing writes (unproven).
     """
-    return [(RecordStore, "mark_unproven", lambda self, partitions: None)]
+    return [(Replica, "mark_unproven", lambda self, partitions: None)]
 
 
 @mutant("an unproven replica counts towards r", breaks="5-unproven-says-so", seed=2)
@@ -140,7 +140,7 @@ def _node_clock_kept() -> Sequence[Place]:
             delete(self, family, key)
 
     copied = (rebuild, "_COPIED", (*rebuild._COPIED, Family.FLOORS))
-    dropped = (NodeClock, "drop", lambda self, partition: None)
+    dropped = (NodeClock, "drop", lambda self, partition, keep=None: None)
     return [copied, dropped, (WriteBatch, "delete", broken)]
 
 

@@ -23,6 +23,7 @@ from kvnode.core.jobs.integrity import rollback
 from kvnode.core.keys import encode_key
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.ring.topology import Keyspace
@@ -343,6 +344,28 @@ def an_older_folder_that_was_started_often_is_doubted(seed: int) -> None:
     )
 
 
+def a_rollback_that_is_reported_late_leaves_no_tombstone(seed: int) -> None:
+    """The restored node has overwritten a write of its own, which no other replica ever sees."""
+    cluster = cluster_of(seed, ONE)
+    a, b, _ = cluster.owners(NAME)
+    host, client = cluster.hosts[a], Client(cluster, 0)
+    image = host.disk.image()
+    host.end()
+    host.start()
+    cluster.run(S)
+    host.end()
+    host.restore(image)
+    cluster.isolate(a)
+    host.start()
+    cluster.run(3 * S)
+    for value in (b"first", b"second"):
+        must(client.put(KEY, value, at=a).outcome == OK)
+    heal(cluster)
+    must(cluster.run(60 * S, until=lambda: _has(cluster, b, b"second")))
+    must(client.delete(KEY, at=b).outcome == OK)
+    assert cluster.run(160 * S, until=lambda: not any(_records(cluster)))
+
+
 def what_a_reaped_delete_merely_postdated_stays_superseded(seed: int) -> None:
     """Only partitioned fallback nodes have the old put, so the deleting client never saw it."""
     cluster = cluster_of(seed, Keyspace(name="default"))
@@ -564,6 +587,11 @@ def _start_numbers_tell_all() -> list[Place]:
     return [(NodeIdentity, "_on_unknown_incarnation", before)]
 
 
+def _a_node_forgets_its_own_writes() -> list[Place]:
+    drop = NodeClock.drop
+    return [(NodeClock, "drop", lambda self, partition, keep=None: drop(self, partition))]
+
+
 def _what_was_reaped_is_forgotten() -> list[Place]:
     return [(ReapedRecord, "outranks", lambda self, version: False)]
 
@@ -593,6 +621,7 @@ BEFORE: dict[Scenario, Callable[[], list[Place]]] = {
     a_write_that_was_superseded_before_it_came_raises_floors: _floors_pass_only_what_came,
     a_look_that_is_not_paid_for_yet_is_not_tried_before: _looks_are_tried_at_once_again,
     an_older_folder_that_was_started_often_is_doubted: _start_numbers_tell_all,
+    a_rollback_that_is_reported_late_leaves_no_tombstone: _a_node_forgets_its_own_writes,
     what_a_reaped_delete_merely_postdated_stays_superseded: _what_was_reaped_is_forgotten,
     an_uncovered_counter_is_not_merged_with_its_successor: uncovered_records_are_served,
     an_uncovered_hint_is_not_merged_with_the_successor_of_its_counter: _every_hint_is_merged,

@@ -146,6 +146,19 @@ def test_dropped_partition_is_removed_from_memory_and_disk() -> None:
     assert not node_clock.has_seen(P, dot("b3"))
 
 
+def test_dropped_partition_keeps_the_named_actor_in_memory_and_on_disk() -> None:
+    node_clock = having_seen("a1", "a3", "b1")
+    expected = having_seen("a1", "a3")
+    on_disk = saved(node_clock)
+    node_clock.drop(P, keep=dot("a1").actor)
+    batch = WriteBatch()
+    node_clock.save(batch)
+    ((_, deleted, value),) = batch.changes
+    assert value is None and on_disk.keys() - {deleted} == saved(expected).keys()
+    assert node_clock.report(P) == expected.report(P)
+    assert node_clock.drops_of(P) == 1
+
+
 def test_check_detects_an_interval_adjacent_to_the_floor() -> None:
     node_clock = having_seen("a1")
     node_clock._above[(P, 1)] = [(2, 3)]
