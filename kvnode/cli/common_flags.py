@@ -93,7 +93,7 @@ def timeout(parser: Parser, default: float) -> None:
 
 def one_key(parser: Parser) -> None:
     """Add the positional key argument."""
-    parser.add_argument("key", type=key, metavar="K", help="1 to 4,096 bytes")
+    parser.add_argument("key", type=key, metavar="K", help="the key")
 
 
 def local_node(parser: Parser) -> None:

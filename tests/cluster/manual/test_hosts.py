@@ -158,7 +158,8 @@ def lines_of(heading: str) -> list[str]:
 
 @pytest.mark.long
 def test_manuals_commands_set_up_a_secured_cluster_on_three_machines(machines):
-    settings = re.search(r"```toml\n(.*?)```", PAGE, re.DOTALL)
+    deployment = (ROOT / "docs/operate/deployment.md").read_text()
+    settings = re.search(r"```toml\n(.*?)```", deployment, re.DOTALL)
     assert settings is not None
     (machines.folder / "cluster.toml").write_text(settings[1])
     certs, copy, serve = lines_of("A secured cluster in three commands")
