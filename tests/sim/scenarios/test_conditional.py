@@ -13,6 +13,7 @@ import pytest
 from kvnode.core.base.batch import Family
 from kvnode.core.jobs.reaping.reap_proof import ReapProof
 from kvnode.core.requests.conditional import proposer
+from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.paxos_note import make_ballot
 from kvproto.conditional import Action, Condition, ConditionalRequest
@@ -249,3 +250,37 @@ def test_tombstone_may_stay_if_an_earlier_proposal_was_lost_with_its_proposer():
     names = [storage_key("default", key) for key in (b"room/?later", NEIGHBOUR)]
     for host in stage.world.hosts.values():
         assert [*map(bool, host.engine.multi_get(Family.RECORDS, names))] == [False, True]
+
+
+@pytest.mark.parametrize(("delay_us", "sync_us"), [(20_000, 60_000), (75_000, 3_000)])
+def test_competing_proposers_both_make_progress_over_slow_links(monkeypatch, delay_us, sync_us):
+    def all_others_seem_slow(self, nodes):
+        return sorted(nodes, key=lambda node: node != self._replica.number)
+
+    stage = ConditionalStage()
+    world, (a, b, c) = stage.world, stage.nodes
+    monkeypatch.setattr(Operations, "slow_last", all_others_seem_slow)
+    stage.allow(is_repair)
+    stage.separate((c,))  # Each proposer now needs the other for its quorum.
+    for link in world.network.links.values():
+        link.delay_us = (delay_us // 2, 3 * delay_us // 2)
+    for host in world.hosts.values():
+        host.disk.sync_us = sync_us
+    outcomes, add = [], ConditionalRequest(Action.ADD, Condition.NONE, amount=1)
+
+    def count(client, node, key, times):
+        def on_end(call):
+            outcomes.append(call.outcome)
+            if times > 1:
+                world.later(delay_us, lambda: count(client, node, key, times - 1))
+
+        start_call(client, key, add, at=node, timeout_us=5 * SECOND_US, then=on_end)
+
+    for node in (a, b):
+        client = stage.client(node)
+        for number in range(3):
+            count(client, node, b"room/?sequence%d" % number, 8)
+            world.run(delay_us)
+    stage.until(lambda: len(outcomes) == 48)
+    assert set(outcomes) == {OK}
+    stage.check()

@@ -3,7 +3,8 @@
 Any replica can propose. The proposer queues operations by key, and runs one round at a time for
 each key, for a batch of the waiting operations:
 
-1. If the partition's promise is not this node's own ballot, it takes the next ballot.
+1. If the partition's promise is not this node's own ballot, it takes the next ballot. If it
+   competes with another proposer, it pauses first (kvnode.core.requests.conditional.contention).
 2. PREPARE: it reads the key from a quorum, and merges the replies into its own record.
 3. It applies the batch. If nothing changes, and the replies show that the version was chosen under
    this very ballot, it answers at once.
@@ -49,6 +50,7 @@ from kvnode.core.replica.sibling_limit import log_losers
 from kvnode.core.replica.space import no_space
 from kvnode.core.requests.conditional.acceptor import KeyAcceptor
 from kvnode.core.requests.conditional.apply import AppliedBatch, Attempt, apply_batch
+from kvnode.core.requests.conditional.contention import Contention
 from kvnode.core.requests.conditional.failures import failure_of
 from kvnode.core.requests.conditional.queues import Environment, KeyQueues, Reason
 from kvnode.core.requests.conditional.quorums import plain_quorums, quorums_of
@@ -64,7 +66,7 @@ from kvnode.core.requests.conditional.remnants import (
     propose_beside_remnant,
     register_beside_remnant,
 )
-from kvnode.core.requests.conditional.round import Call, Phase, Round
+from kvnode.core.requests.conditional.round import NOT_SET, Call, Phase, Round
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import recovery_advice
 from kvnode.core.ring.quorums import Quorum
@@ -117,8 +119,8 @@ class KeyProposer:
     """Decides the conditional operations that this replica has received."""
 
     __slots__ = (
-        "_acceptor", "_cluster_key", "_enable", "_env", "_limits", "_quorums", "_replica",
-        "_restart", "queues", "stats",
+        "_acceptor", "_cluster_key", "_contention", "_enable", "_env", "_limits", "_quorums",
+        "_replica", "_restart", "queues", "stats",
     )  # fmt: skip
 
     def __init__(
@@ -152,6 +154,7 @@ class KeyProposer:
         self._enable = enable
         self._restart = restart
         self._quorums: dict[tuple[Partition, str], tuple[Quorum, ...]] = {}
+        self._contention = Contention()
         self.queues = KeyQueues(env)
         self.stats = ProposerStats()
 
@@ -235,12 +238,27 @@ class KeyProposer:
             self._retry(round_)  # A peer has a newer topology, which is on its way here.
             return
         is_new = actor != replica.actor
+        if is_new and self._waits_for_rival(round_):
+            return
+        round_.began_at = self._env.now
         round_.ballot = make_ballot(epoch, number + 1, replica.actor) if is_new else promise
         if is_new:
             replica.marks.raise_promise(round_.partition, round_.ballot, replica.turn)
             self.stats.ballots += 1
         if not (self._may_skip_prepare(round_) and self._decide(round_, keyspace)):
             self._prepare(round_, asks_all=is_new or round_.failures > 0)
+
+    def _waits_for_rival(self, round_: Round) -> bool:
+        """Pause a round if this node may not take a new ballot yet. Return whether it did."""
+        now = self._env.now
+        failed_us = now - round_.began_at if round_.failures and round_.began_at else 0
+        pause_us = self._contention.request_ballot(
+            round_.partition, now, failed_us=failed_us, chance=self._chance(round_)
+        )
+        if pause_us:
+            round_.began_at = NOT_SET
+            self.queues.enter(round_, Phase.WAITING, pause_us)
+        return pause_us > 0
 
     def _may_skip_prepare(self, round_: Round) -> bool:
         """Return whether this node's record may be all that the round must read."""
@@ -506,6 +524,7 @@ class KeyProposer:
         """Return the batch's results, and go on with the operations that have arrived meanwhile."""
         context = sign_context(self._cluster_key, round_.key, round_.context)
         acked = tuple(round_.granted)
+        self._contention.on_finished(round_.partition, self._env.now - round_.began_at)
         for call, result in zip(round_.calls, round_.results, strict=False):
             if call.is_proposed and result.verdict is Verdict.FORGOTTEN:
                 # The client would repeat the write under a new id, although it may have succeeded.
@@ -530,6 +549,7 @@ class KeyProposer:
     def follow(self) -> None:
         """Start all rounds again, because a new topology epoch has voided their ballots."""
         self._quorums.clear()
+        self._contention.clear()
         for round_ in [*self.queues.rounds.values()]:
             self.queues.start_soon(round_)
 
@@ -582,8 +602,11 @@ class KeyProposer:
             self.queues.start_soon(round_)
             return
         longest = _BACKOFF_US << min(round_.failures - 2, _DOUBLINGS_MAX)
-        chance = mmh3.hash(b"%d %d" % (self._replica.actor, round_.id), signed=False)
-        self.queues.enter(round_, Phase.WAITING, chance % longest)
+        self.queues.enter(round_, Phase.WAITING, self._chance(round_) % longest)
+
+    def _chance(self, round_: Round) -> int:
+        """Return a pseudorandom number that differs between proposers and between phases."""
+        return mmh3.hash(b"%d %d" % (self._replica.actor, round_.id), signed=False)
 
     def _healthy(self, nodes: Sequence[NodeNumber]) -> list[NodeNumber]:
         return [*filter(self._env.is_healthy, nodes)]

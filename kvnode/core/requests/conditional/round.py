@@ -15,7 +15,7 @@ from kvnode.core.versions.paxos_note import NO_BALLOT, Ballot
 from kvnode.core.versions.record import Encoded
 from kvproto.conditional import ConditionalResult
 
-_NOT_SET = Instant(0)
+NOT_SET = Instant(0)
 _is_answered = attrgetter("is_answered")
 
 
@@ -63,7 +63,9 @@ class Round:
     id: int = 0
     """The id of the current phase's requests and timers. Each phase has a new one."""
     phase: Phase = Phase.WAITING
-    due_at: Instant = _NOT_SET
+    began_at: Instant = NOT_SET
+    """When the latest round began. It is not set while the key waits for a new ballot."""
+    due_at: Instant = NOT_SET
     """When the phase times out, or the backoff ends."""
     failures: int = 0
     """The number of consecutive rounds that have failed."""
