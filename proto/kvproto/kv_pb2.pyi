@@ -691,7 +691,7 @@ class ListRequest(_message.Message):
     """
     end_token: _builtins.int
     epoch: _builtins.int
-    """Optional: a node that lacks the keyspace, and whose topology is older than this, responds with UNAVAILABLE."""
+    """Optional: as an entry of PipelineRequest.keyspace_epochs."""
     @_builtins.property
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """Lists only: as in PipelineRequest, under the operation id 0."""
@@ -1022,7 +1022,7 @@ class RestoreRequest(_message.Message):
     region: _builtins.str
     """The region whose replicas `local` uses. Empty means the node's."""
     epoch: _builtins.int
-    """As in ChangesRequest."""
+    """As in ListRequest."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]:
         """Only `key`, `collection` and `value` are used."""
@@ -1376,6 +1376,7 @@ class PipelineRequest(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     TRACE_STATE_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
+    KEYSPACE_EPOCHS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """Always 1."""
     epoch: _builtins.int
@@ -1415,6 +1416,12 @@ class PipelineRequest(_message.Message):
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """The W3C tracestate of the operations in `trace`, by operation id."""
 
+    @_builtins.property
+    def keyspace_epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Optional, for each entry of `keyspaces`: its Keyspace.life, or `epoch` if the client's topology lacks it. A node
+        whose topology is older responds with UNAVAILABLE, because it may still have the data from before a drop or flush.
+        """
+
     def __init__(
         self,
         *,
@@ -1432,10 +1439,11 @@ class PipelineRequest(_message.Message):
         digests: Global___Digests | None = ...,
         trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         region: _builtins.str = ...,
+        keyspace_epochs: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "gets", b"gets", "puts", b"puts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk", b"bulk", "cluster_id", b"cluster_id", "digests", b"digests", "epoch", b"epoch", "format", b"format", "gets", b"gets", "identity", b"identity", "keyspaces", b"keyspaces", "pair", b"pair", "puts", b"puts", "region", b"region", "sent_ms", b"sent_ms", "trace", b"trace", "trace_state", b"trace_state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk", b"bulk", "cluster_id", b"cluster_id", "digests", b"digests", "epoch", b"epoch", "format", b"format", "gets", b"gets", "identity", b"identity", "keyspace_epochs", b"keyspace_epochs", "keyspaces", b"keyspaces", "pair", b"pair", "puts", b"puts", "region", b"region", "sent_ms", b"sent_ms", "trace", b"trace", "trace_state", b"trace_state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

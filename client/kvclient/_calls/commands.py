@@ -199,7 +199,8 @@ class Pipeline:
         """Return one node's results, and whether they come from the node itself."""
         request, left_s = self._request, deadline - asyncio.get_running_loop().time()
         router = cluster.engine.router
-        request.consistency, request.epoch = router.consistency, cluster.epoch
+        request.consistency = router.consistency
+        request.epoch = router.keyspace_epoch(request.keyspace)
         request.region = router.region if router.is_multi_region else ""
         request.timeout_ms = max(1, min(int(1_000 * _NODE_SHARE * left_s), (1 << 32) - 1))
         try:

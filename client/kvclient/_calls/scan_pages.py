@@ -78,7 +78,7 @@ async def page_of(
     # Pages bring no topology, so the client may not know that a second region has been added.
     request.cluster_id, request.region = cluster.cluster_id, router.region
     request.consistency = request.consistency or router.consistency
-    request.epoch = cluster.epoch
+    request.epoch = router.keyspace_epoch(request.keyspace)
 
     def attempt(address: str, left_s: float) -> Awaitable[pb.ListResponse | KVError]:
         if shunned is not None and address != addresses[0]:
@@ -137,7 +137,7 @@ async def restore_page(
 
     The outcome of an error is uncertain unless every request was refused before it began.
     """
-    request.epoch = cluster.epoch
+    request.epoch = cluster.engine.router.keyspace_epoch(request.keyspace)
     unrefused = 0
 
     async def attempt(address: str, left_s: float) -> pb.RestoreResponse | KVError:

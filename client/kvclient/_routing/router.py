@@ -428,6 +428,14 @@ class Router:
         """
         return self.topology.generations.get(keyspace, 0) if self.topology else 0
 
+    def keyspace_epoch(self, keyspace: str) -> int:
+        """Return the oldest epoch in which a node may serve a keyspace.
+
+        A node that has missed a drop or a flush would otherwise read and write the old generation.
+        """
+        generation = self.generation_of(keyspace or "default")
+        return generation - 1 if generation else self.epoch
+
     def order(self, partition: int) -> tuple[NodeConnection, ...]:
         """Return all connections in order of preference for a partition. Costs 0.1 us per node."""
         order = _order(self._walks[partition], self._connections, start=partition)

@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 
 from kvclient._base.clock import slept_s
 from kvclient._routing.operation import NodeConnection
+from kvclient._routing.router import Router
 from kvclient._transport import codec
 from kvclient._transport.progress import TransferProgress
 from kvproto.status import Code, StreamEnded
@@ -46,7 +47,7 @@ class BulkStream:
         open_stream: Opens a stream on a new network connection.
         hello: The first frame to send.
         large_bytes: The size above which the progress of a message is tracked.
-        epoch: Returns the epoch of the client's topology.
+        router: Has the client's topology.
         on_frame: Called with each encoded frame from the node.
         on_end: Called once when the stream ends, with whether the node refuses bulk streams.
     """
@@ -58,7 +59,7 @@ class BulkStream:
         *,
         hello: bytes,
         large_bytes: int,
-        epoch: Callable[[], int],
+        router: Router,
         on_frame: Callable[[bytes], None],
         on_end: Callable[[bool], None],
     ) -> None:
@@ -66,7 +67,7 @@ class BulkStream:
         self._open_stream = open_stream
         self._hello = hello
         self._large_bytes = large_bytes
-        self._epoch = epoch
+        self._router = router
         self._on_frame = on_frame
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
@@ -133,7 +134,8 @@ class BulkStream:
                     now = self._loop.time()
                     frame = codec.encode_frame(
                         operations,
-                        epoch=self._epoch(),
+                        epoch=self._router.epoch,
+                        keyspace_epoch=self._router.keyspace_epoch,
                         now=now,
                         slept_s=slept_s(),
                         connection=self._connection,

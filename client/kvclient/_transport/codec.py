@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from struct import Struct
 from typing import Any, TypeAlias
@@ -76,6 +76,7 @@ def encode_frame(
     operations: Sequence[Operation],
     *,
     epoch: int,
+    keyspace_epoch: Callable[[str], int],
     now: float,
     slept_s: float = 0.0,
     connection: NodeConnection | None = None,
@@ -85,6 +86,7 @@ def encode_frame(
     Args:
         operations: The operations, no more than a frame may hold.
         epoch: The epoch of the client's topology.
+        keyspace_epoch: Returns the oldest epoch in which a node may serve a keyspace.
         now: The current time in seconds, on the clock of the deadlines.
         slept_s: The total time for which that clock was suspended. It is added to the send time, so
             that the node does not mistake a suspension for network delay.
@@ -123,6 +125,8 @@ def encode_frame(
         for name, members in (("gets", gets), ("puts", puts)):
             if any(levels := [each.consistency for each in members]):
                 sections[name]["consistency"] = levels
+    if any(epochs := [*map(keyspace_epoch, keyspaces)]):
+        sections["keyspace_epochs"] = epochs
     if has_collections or len(keyspaces) > 1:
         for name, members in (("gets", gets), ("digests", digests), ("puts", puts)):
             if members:

@@ -259,6 +259,7 @@ class NodeStream:
                     frame = codec.encode_frame(
                         operations,
                         epoch=self._engine.router.epoch,
+                        keyspace_epoch=self._engine.router.keyspace_epoch,
                         now=now,
                         slept_s=slept_s(),
                         connection=connection,
@@ -334,7 +335,7 @@ class NodeStream:
                 self._open,
                 hello=self._hello(epoch=self._engine.router.epoch, is_bulk=True),
                 large_bytes=self.connection.bounds.bulk_bytes,
-                epoch=lambda: self._engine.router.epoch,
+                router=self._engine.router,
                 on_frame=partial(self._on_frame, is_bulk=True),
                 on_end=self._on_bulk_end,
             )

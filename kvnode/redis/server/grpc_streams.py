@@ -158,8 +158,7 @@ class _CommandStream(CallStream[_Response]):
             raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
         if why := self._host.why_unable() or self._why_sent_away:
             raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
-        if topology.keyspace(message.keyspace or DEFAULT_KEYSPACE) is None:
-            require_epoch(topology, message.epoch)
+        require_epoch(topology, message.epoch)
         if message.consistency and message.consistency not in [*Consistency]:
             text = f"consistency must be local, global or each, got {message.consistency[:32]!r}"
             raise InvalidOperation(text)

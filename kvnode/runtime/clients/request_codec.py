@@ -115,6 +115,7 @@ def decode_gets(
     keyspaces: Sequence[str],
     *,
     epoch: int = 0,
+    keyspace_epochs: Sequence[int] = (),
     region: str = "",
 ) -> tuple[list[ClientGet], list[Failure]]:
     """Decode the reads of a frame. They are direct only if the client's `epoch` is current."""
@@ -130,7 +131,7 @@ def decode_gets(
             last_timeout, deadline = timeout, validator.deadline(timeout)
         try:
             if space not in spaces:
-                spaces[space] = validator.keyspace(named(keyspaces, space))
+                spaces[space] = _keyspace_at(validator, space, keyspaces, keyspace_epochs)
             if collection or flags & ~_KEY_FLAGS:
                 _check_entry_flags(flags, collection)
             gets.append(
@@ -177,6 +178,7 @@ def decode_puts(
     keyspaces: Sequence[str],
     *,
     is_forwarded: bool = False,
+    keyspace_epochs: Sequence[int] = (),
     region: str | list[str] = "",
 ) -> tuple[list[ClientWrite], list[Failure]]:
     """Decode the writes of a frame. `region` is that of the whole frame, or of each write.
@@ -201,7 +203,7 @@ def decode_puts(
             last_timeout, deadline = timeout, validator.deadline(timeout)
         try:
             if space not in spaces:
-                spaces[space] = validator.keyspace(named(keyspaces, space))
+                spaces[space] = _keyspace_at(validator, space, keyspaces, keyspace_epochs)
             if collection or flags & ~_KEY_FLAGS:
                 _check_entry_flags(flags, collection)
             if (build := _BUILDERS.get(flags & _WRITE_FLAGS)) is None:
@@ -224,6 +226,13 @@ def decode_puts(
         except InvalidOperation as exc:
             failures.append(Failure(op_id, exc.code, Outcome.NOT_APPLIED, str(exc), 0, ()))
     return validator.authorize(writes, failures), failures
+
+
+def _keyspace_at(
+    validator: Validator, index: int, names: Sequence[str], epochs: Sequence[int]
+) -> Keyspace:
+    """Return the keyspace at an index of a frame's table, or raise InvalidOperation."""
+    return validator.keyspace(named(names, index), epochs[index] if index < len(epochs) else 0)
 
 
 def _check_entry_flags(flags: int, collection: bytes) -> None:

@@ -155,7 +155,7 @@ class ScanRequest(NamedTuple):
     is_use: bool = True
     """Whether the read counts for the order of eviction."""
     epoch: int = 0
-    """The epoch of the caller's topology, if it has one."""
+    """The oldest epoch in which a node may serve the keyspace (see `Validator.keyspace`)."""
 
 
 class ScanResult(NamedTuple):

@@ -363,16 +363,22 @@ class ClientService:
         gets: list[ClientGet] = []
         puts: list[ClientWrite] = []
         failures: list[Failure] = []
+        is_behind = request.epoch > self.validator.topology.epoch
+        epochs = request.keyspace_epochs if is_behind else ()
         if "gets" in request:
             gets, failures = decode_gets(
-                self.validator, request.gets, keyspaces, epoch=request.epoch, region=request.region
-            )
+                self.validator, request.gets, keyspaces,
+                epoch=request.epoch, keyspace_epochs=epochs, region=request.region,
+            )  # fmt: skip
             self.busy_keys.note(gets)
         if "puts" in request:
-            puts, more = decode_puts(self.validator, request.puts, keyspaces, region=request.region)
+            puts, more = decode_puts(
+                self.validator, request.puts, keyspaces,
+                keyspace_epochs=epochs, region=request.region,
+            )  # fmt: skip
             failures += more
             self.busy_keys.note(puts)
-        if request.epoch > self.validator.topology.epoch:
+        if is_behind:
             failures = self._mark_retryable(stream, request.epoch, failures)
         if delay_ms > _DELAY_MS_LEAST:
             gets = _with_earlier_deadlines(gets, delay_ms)

@@ -131,12 +131,13 @@ class Validator:
         """Return the keyspace with this name. An empty name means "default".
 
         Raises:
-            InvalidOperation: This node has no such keyspace. The error is retryable if the caller's
-                `epoch` is newer than the node's.
+            InvalidOperation: There is no such keyspace, or this node has not reached `epoch`, in
+                which the caller knows the keyspace to have been created, flushed or absent.
         """
-        found = self._topology().keyspace(name or "default")
+        topology = self._topology()
+        require_epoch(topology, epoch)
+        found = topology.keyspace(name or "default")
         if found is None:
-            require_epoch(self._topology(), epoch)
             raise InvalidOperation(_unknown_keyspace(name), ErrorCode.UNKNOWN_KEYSPACE)
         return found
 
@@ -354,7 +355,9 @@ def retryable(failures: list[Failure], epoch: int) -> list[Failure]:
     """Make validation failures retryable, because the requests may be valid in a newer epoch."""
     behind = _epoch_not_received(epoch)
     return [
-        each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")
+        each
+        if each.code is ErrorCode.UNAVAILABLE
+        else each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")
         for each in failures
     ]
 

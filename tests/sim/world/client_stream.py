@@ -158,7 +158,11 @@ class Stream:
                     if isinstance(call := operation.waiter, Call):
                         call.on_sent(self._host.number, self._session)
                 data = codec.encode_frame(
-                    operations, epoch=self._client.epoch, now=now, connection=self.connection
+                    operations,
+                    epoch=self._client.epoch,
+                    keyspace_epoch=self._client.engine.router.keyspace_epoch,
+                    now=now,
+                    connection=self.connection,
                 )
                 self._transmit(0, partial(self.front.arrive, self._session, data))
 

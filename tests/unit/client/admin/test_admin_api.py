@@ -285,7 +285,8 @@ def test_a_refused_restore_is_uncertain_after_an_unanswered_request(first, outco
         raise first if address == "first" else StreamEnded(Code.NOT_FOUND, "no such keyspace")
 
     monkeypatch.setattr(scan_pages, "addresses_for", lambda *_: ["first", "second"])
-    cluster = SimpleNamespace(closed=NEVER_CLOSED, epoch=1, unary=SimpleNamespace(call=call))
+    engine = SimpleNamespace(router=SimpleNamespace(keyspace_epoch=lambda _: 0))
+    cluster = SimpleNamespace(closed=NEVER_CLOSED, engine=engine, unary=SimpleNamespace(call=call))
     request = pb.RestoreRequest(entries=[pb.ListEntry(key=b"k")])
     with pytest.raises(kvclient.UnknownKeyspace) as caught:
         asyncio.run(scan_pages.restore_page(cluster, request, 30.0))

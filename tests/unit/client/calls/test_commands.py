@@ -47,13 +47,13 @@ def run(commands, *answers, repeat_writes=True, timeout_s=60):
     ]
     cluster = SimpleNamespace(
         is_closed=False,
-        epoch=1,
         pause=asyncio.sleep,
         bounds=kvclient.Bounds(),
         monitor=SimpleNamespace(),
         topology=SimpleNamespace(members=nodes),
         engine=SimpleNamespace(
             router=SimpleNamespace(
+                keyspace_epoch=lambda _: 0,
                 consistency="",
                 is_multi_region=False,
                 slow=(),

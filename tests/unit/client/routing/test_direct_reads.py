@@ -59,7 +59,13 @@ def deliver_digest(
 def asked(connection: NodeConnection) -> pb.PipelineRequest:
     """Return the next frame to a node."""
     return pb.PipelineRequest.FromString(
-        codec.encode_frame(connection.take(0.0), epoch=1, now=0.0, connection=connection)
+        codec.encode_frame(
+            connection.take(0.0),
+            epoch=1,
+            keyspace_epoch=lambda _: 0,
+            now=0.0,
+            connection=connection,
+        )
     )
 
 

@@ -28,7 +28,9 @@ def get(number: int, *, flags: int = 0) -> Operation:
 
 
 def frame_of(*operations: Operation) -> pb.PipelineRequest:
-    return pb.PipelineRequest.FromString(codec.encode_frame(operations, epoch=3, now=1.0))
+    return pb.PipelineRequest.FromString(
+        codec.encode_frame(operations, epoch=3, keyspace_epoch=lambda _: 0, now=1.0)
+    )
 
 
 def test_a_column_of_defaults_stays_empty() -> None:

@@ -28,7 +28,9 @@ async def run_callbacks() -> None:
 @pytest.mark.parametrize("full", ["socket", "window"])
 def test_operations_stay_queued_under_backpressure_and_leave_together_after_it(full: str) -> None:
     async def test() -> None:
-        engine = SimpleNamespace(router=SimpleNamespace(epoch=1), metrics=Metrics())
+        engine = SimpleNamespace(
+            router=SimpleNamespace(epoch=1, keyspace_epoch=lambda _: 0), metrics=Metrics()
+        )
         owner: Any = SimpleNamespace(engine=engine)
         node = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
         end = ClientEnd(PIPELINE, "n1:1", quiet_s=3_600, is_single=True)
@@ -58,7 +60,9 @@ def test_operations_stay_queued_under_backpressure_and_leave_together_after_it(f
 
 def test_a_node_that_turns_streams_away_is_ready_again_only_once_it_has_sent_a_message() -> None:
     async def test() -> None:
-        engine = Mock(router=SimpleNamespace(epoch=1), metrics=Metrics())
+        engine = Mock(
+            router=SimpleNamespace(epoch=1, keyspace_epoch=lambda _: 0), metrics=Metrics()
+        )
         owner = Mock(engine=engine, cluster_id=b"")
         node = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
         stream = Mock(read_each=AsyncMock(side_effect=StreamEnded(Code.UNAVAILABLE, "stalled")))
