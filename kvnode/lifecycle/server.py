@@ -403,9 +403,10 @@ class Server:
             self._folder.check_there()
 
     def _follow(self) -> None:
-        """Connect to the members of the current topology, and send it to the peers."""
+        """Connect to the members of the current topology, and send it to peers and clients."""
         self._links.follow(self.node.topology)
         self._inbound.broadcast_topology()
+        self._clients.announce_keyspaces()
         self._redis.expiries.refresh()
 
     async def _catch_up(self, epoch: int) -> None:

@@ -34,6 +34,7 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.messages.scans import ClientLists, ListResult
 from kvnode.core.node import Node
+from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.batches import PendingBatch
@@ -116,6 +117,7 @@ class ClientService:
         self._pump = pump
         self._sessions: dict[SessionId, ClientStream | ListStream | PendingBatch] = {}
         self._last_session = 0
+        self._keyspaces = _stored_names(validator.topology)
         self._streams = 0
         self._pairs = StreamPairs()
         self._requests = MemoryBudget(limits.clients_bytes)
@@ -208,6 +210,19 @@ class ClientService:
             stream.wants_bulk = False
             frame.wants_bulk = True
         return encode_results(frame, results, self.validator, self.limits.explain_bytes)
+
+    def announce_keyspaces(self) -> None:
+        """Send the topology to every client if a keyspace has been created, dropped or flushed.
+
+        A client otherwise learns of a change only from a response, so one whose requests all go to
+        nodes that are cut off would go on using the old keyspace.
+        """
+        before, self._keyspaces = self._keyspaces, _stored_names(self.validator.topology)
+        if self._keyspaces != before:
+            for session in self._sessions.values():
+                if isinstance(session, ClientStream):
+                    session.needs_topology = True
+                    session.outgoing.force_frame()
 
     def drain(self) -> None:
         """Reject new operations from now on, and notify every client."""
@@ -560,6 +575,10 @@ class ClientService:
     def _open_session(self) -> SessionId:
         self._last_session += 1
         return SessionId(self._last_session)
+
+
+def _stored_names(topology: Topology) -> set[str]:
+    return {each.stored for each in topology.keyspaces}
 
 
 def _with_earlier_deadlines(ops: list[OpT], by_ms: int) -> list[OpT]:

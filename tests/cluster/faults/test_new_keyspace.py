@@ -8,6 +8,7 @@ from kvclient._calls.scan_pages import restore_page
 from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
 from tests.support.processes.cluster_state import wait_noticed
+from tests.support.processes.nodes import until
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -63,13 +64,12 @@ def flush(db, cluster):
     with redis.Redis(host, int(port)) as connection:
         connection.execute_command("SELECT", "space")
         connection.flushdb()
-    db.create_keyspace("other")  # The client learns the topology with the flush.
 
 
 @pytest.mark.parametrize("replace", [recreate, flush])
 def test_a_node_that_has_missed_a_drop_or_flush_does_not_serve_the_old_data(replace):
     names = [f"k{number}" for number in range(scaled(10, soak=200))]
-    with Cluster(3) as cluster, cluster.client(timeout=30) as db:
+    with Cluster(3) as cluster, cluster.client(timeout=30) as db, cluster.client() as admin:
         db.create_keyspace("space", r=1, w=1)  # One node is enough for a read or a write.
         space = db.keyspace("space")
         space.put_many(dict.fromkeys(names, b"old"))
@@ -78,7 +78,9 @@ def test_a_node_that_has_missed_a_drop_or_flush_does_not_serve_the_old_data(repl
             space.hash(f"hash {name}")["field"] = b"old"
         db.wait_converged(60)
         cluster.isolate("n3")  # The client still reaches it.
-        replace(db, cluster)
+        before = db.topology.generations["space"]
+        replace(admin, cluster)
+        until(lambda: db.topology.generations.get("space", 0) > before)  # It sends no request.
 
         for name in names:
             assert space.get(name) is None
