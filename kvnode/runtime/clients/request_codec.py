@@ -212,6 +212,11 @@ def decode_puts(
                 key = MemberKey(key)
             elif build is _join and not is_forwarded:
                 raise InvalidOperation(f"flags {flags} are reserved for nodes")
+            if is_forwarded and w > spaces[space].n:
+                # The sender may have filled in the default w of the earlier n, so this is no
+                # error of the caller.
+                text = "the keyspace's replication factor changed while the write was forwarded"
+                raise InvalidOperation(text, ErrorCode.UNAVAILABLE)
             is_final = is_forwarded and not flags & _CONDITIONAL
             operation = build(value, requested_expiry(expires_ms) if is_final else expires_ms)
             if spaces[space].flushed and not generation and type(operation) is Increment:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvnode.core.base.codes import ErrorCode
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages.events import (
     ErrorCode,
@@ -140,6 +141,15 @@ def test_forwarded_write_that_exceeds_local_limits_fails_alone() -> None:
     assert [one.id for one in found.forwards] == [1]
     assert (failure.id, failure.outcome) == (2, Outcome.NOT_APPLIED)
     assert failure.message == "value must be at most 10 bytes, got 100"
+
+
+def test_forwarded_write_with_the_w_of_an_earlier_replication_factor_can_be_retried() -> None:
+    frame, receiver = sent(put("v", id=1)), validator()
+    frame.epoch = receiver.topology.epoch
+    frame.forwards.puts.w[0] = receiver.keyspace("default").n + 1
+    found, (failure,) = PeerCodec(receiver, lambda: NOW).requests(1, frame)
+    assert not found.forwards
+    assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
 
 
 @pytest.mark.parametrize("data", [b"\xff", b"\x0a\x05ab", b"garbage"])
