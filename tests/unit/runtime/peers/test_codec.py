@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.base.codes import ErrorCode
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages.events import (
     ErrorCode,
