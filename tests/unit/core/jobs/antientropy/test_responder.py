@@ -263,8 +263,10 @@ def test_node_clock_is_not_merged_if_records_were_lost_after_the_comparison() ->
     other.replica.node_clock.add(P, dot("b1"))
     compared(host, line(other))
     lose(host, P)
+    own_writes = host.replica.node_clock.report(P)
     asked(host, TakeOver(9, P, other.replica.node_clock.report(P), is_proven=True))
-    assert host.replica.node_clock.report(P) == b""
+    assert host.replica.node_clock.report(P) == own_writes
+    assert not host.replica.node_clock.has_seen(P, dot("b1"))
 
 
 def test_malformed_node_clock_raises_an_alarm_and_changes_nothing() -> None:
