@@ -47,7 +47,7 @@ class BulkStream:
         open_stream: Opens a stream on a new network connection.
         hello: The first frame to send.
         large_bytes: The size above which the progress of a message is tracked.
-        router: Has the client's topology.
+        router: Supplies the epochs of the client's topology and of its keyspaces.
         on_frame: Called with each encoded frame from the node.
         on_end: Called once when the stream ends, with whether the node refuses bulk streams.
     """

@@ -213,8 +213,8 @@ def decode_puts(
             elif build is _join and not is_forwarded:
                 raise InvalidOperation(f"flags {flags} are reserved for nodes")
             if is_forwarded and w > spaces[space].n:
-                # The sender may have filled in the default w of the earlier n, so this is no
-                # error of the caller.
+                # The sender may have filled in the default w of the earlier n, so the caller
+                # has made no mistake and can retry.
                 text = "the keyspace's replication factor changed while the write was forwarded"
                 raise InvalidOperation(text, ErrorCode.UNAVAILABLE)
             is_final = is_forwarded and not flags & _CONDITIONAL

@@ -1,6 +1,6 @@
 """Tests for a plain put that reaches the replicas after a put with a newer timestamp.
 
-The replicas cannot tell a delayed concurrent put from a later put whose client has a slow clock.
+To the replicas, a delayed concurrent put looks like a later put whose client has a slow clock.
 They must therefore keep the put as a sibling, or an acknowledged write could vanish unlogged.
 """
 
