@@ -28,8 +28,9 @@ VENV = ROOT / ".venv"
 BIN = VENV / "bin"
 LOCKS = {"run": ROOT / "requirements.lock", "dev": ROOT / "requirements-dev.lock"}
 UV = "uv==0.13.9"
-COMPILE = ("-m", "compileall", "-qq", "-j", "0", "-x", "/(mypyc?|pygments/lexers|setuptools)/")
-"""Paths that are not precompiled. They are half of all files, and are rarely imported."""
+RARELY_IMPORTED = "/(django|mypyc?|pip|prompt_toolkit|pygments/lexers|setuptools)/"
+"""The paths that are not precompiled. They hold most of the files."""
+COMPILE = ("-m", "compileall", "-qq", "-j", "0", "-x", RARELY_IMPORTED)
 OLDEST, NEWEST = (3, 11), (3, 14)
 """The supported Python versions. rocksdict and grpcio have no wheels for newer ones."""
 
@@ -130,8 +131,12 @@ def make_venv() -> None:
 def install(kind: str) -> None:
     """Install the locked wheels, then this project in editable mode. Nothing else is downloaded."""
     pip = ("-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps")
-    locked = ("--require-hashes", "--only-binary", ":all:", "--requirement", str(LOCKS[kind]))
-    run("python", *pip, "--no-compile", *locked)
+    locked = (*pip, "--no-compile", "--require-hashes", "--only-binary", ":all:", "--requirement")
+    # The locked pip comes first, because it reads the index twice as fast as Python 3.11's own.
+    if pin := re.search(r"^pip==.*(\n .*)+", LOCKS[kind].read_text(), re.MULTILINE):
+        (VENV / "pip.lock").write_text(pin[0])
+        run("python", *locked, str(VENV / "pip.lock"))
+    run("python", *locked, str(LOCKS[kind]))
     # Compile on all cores; pip would use one. A file that fails to compile is never imported.
     subprocess.run([BIN / "python", *COMPILE, VENV / "lib"])
     run("python", *pip, "--no-index", "--no-build-isolation", "--editable", str(ROOT))
