@@ -49,13 +49,16 @@ class RawKeyspace:
         self._name = name
         self._pinned = 0
 
-    async def _generation(self) -> int:
-        """Return the keyspace's generation, which changes if it is dropped and recreated. The value
-        is fixed at the first write, and is 0 while unknown.
+    async def generation(self) -> int:
+        """Return the keyspace's latest known generation, which changes if the keyspace is flushed,
+        or dropped and recreated. It is 0 while the keyspace is unknown.
         """
-        if not self._pinned:
-            cluster, _ = await self._connection.connected(self._connection.timeout_s)
-            self._pinned = cluster.topology.generations.get(self._name, 0)
+        cluster, _ = await self._connection.connected(self._connection.timeout_s)
+        return cluster.topology.generations.get(self._name, 0)
+
+    async def _pinned_generation(self) -> int:
+        """Return the generation that the keyspace had at the first write."""
+        self._pinned = self._pinned or await self.generation()
         return self._pinned
 
     async def settings(self) -> KeyspaceSettings | None:
@@ -85,7 +88,7 @@ class RawKeyspace:
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
         """Store bytes as given, even if they begin with the prefix reserved for large values."""
         operation = validation.put(self._name, key, value, None, ttl=ttl)
-        operation.generation = await self._generation()
+        operation.generation = await self._pinned_generation()
         await self._connection.finish(operation, None, None, as_stored=True)
         answers.write_of(operation, self._connection.names)
 
@@ -135,7 +138,7 @@ class RawKeyspace:
         """
         rows = [pb.ListEntry(collection=one[0], key=one[1], value=one[2]) for one in records]
         request = pb.RestoreRequest(
-            keyspace=self._name, entries=rows, generation=await self._generation()
+            keyspace=self._name, entries=rows, generation=await self._pinned_generation()
         )
         cluster, left_s = await self._connection.connected(self._connection.timeout_s)
         return await restore_page(cluster, request, left_s)

@@ -124,6 +124,12 @@ async def _read_cluster(
             space = await save_keyspace(writer, settings, stored, others)
             if space is not None:
                 spaces.append(space)
+                if client.topology.generations.get(name) != topology.generations.get(name):
+                    print(
+                        f"warning: keyspace {name!r} was flushed or recreated during the backup, "
+                        "so the backup may lack its earlier contents",
+                        file=sys.stderr,
+                    )
             elif named:
                 raise CommandError(
                     f"no backup was saved: keyspace {name!r} was dropped during the backup"
@@ -154,12 +160,17 @@ async def save_keyspace(
 ) -> SavedKeyspace | None:
     """Save a keyspace; return None if it was dropped before it had been read completely.
 
-    The cluster's other keyspaces, `others`, only determine the advice after a failure.
+    A keyspace that is flushed or recreated meanwhile is read again. The cluster's other keyspaces,
+    `others`, only determine the advice after a failure.
     """
     attempts = 0
     while True:
+        generation = await stored.generation()
         try:
             space = await writer.keyspace(settings, with_all_parts(stored))
+            # After a drop or a flush, the nodes may have erased keys before the last page was read.
+            if await stored.settings() is None or await stored.generation() != generation:
+                raise kvclient.UnknownKeyspace("it was dropped or flushed while it was being read")
         except kvclient.PermissionDenied as error:
             advice = "a backup needs the right to read each whole keyspace (see --keyspace)"
             raise CommandError(f"no backup was saved: {error}; {advice}") from error
@@ -178,9 +189,7 @@ async def save_keyspace(
                 raise CommandError(text) from error
             settings = current
         else:
-            # Check that the keyspace still exists. If it was dropped, the nodes may have erased
-            # part of it before the last page was read.
-            return None if await stored.settings() is None else space
+            return space
 
 
 async def _settled_conflicts(

@@ -95,10 +95,9 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
             asyncio.run(_store_rows(arguments, addresses, file, tally, shown))
     except BaseException as error:
         _print_problems(tally)
-        # Print no summary after an interrupt, which has its own message, or if nothing was
-        # processed, when it would look like a success.
+        # An interrupt prints the progress in its own message.
         if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
-            _print_summary(tally, began)
+            print(_describe_progress(tally), file=sys.stderr)
         raise
     interrupts.set_outcome("the import had finished before the interrupt, so no work was cut short")
     _print_problems(tally)

@@ -45,26 +45,27 @@ def save(arguments: Arguments) -> int:
     """Write a file for each key with a prefix."""
     addresses = target.reachable(arguments)
     began, tally = time.monotonic(), Tally()
-    interrupts.set_outcome(
-        lambda: (
-            f"not all files were saved: at least {terminal.count(tally.files, 'file')} written, "
-            "and no file is partially written; run the same command again to save all of them"
-        )
-    )
+    interrupts.set_outcome(lambda: _describe_progress(tally))
     try:
         with progress("saved", noun="files") as shown:
             asyncio.run(_save_files(arguments, addresses, tally, shown))
     except BaseException as error:
         report(tally, (_FAILED,))
-        # Print no summary after an interrupt, which has its own message, or if nothing was
-        # processed, when it would look like a success.
+        # An interrupt prints the progress in its own message.
         if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
-            _print_summary(tally, began)
+            print(_describe_progress(tally), file=sys.stderr)
         raise
     interrupts.set_outcome("the save had finished before the interrupt, so no work was cut short")
     report(tally, (_FAILED,))
     _print_summary(tally, began)
     return FAILED if tally.count(_FAILED) else 0
+
+
+def _describe_progress(tally: Tally) -> str:
+    return (
+        f"not all files were saved: at least {terminal.count(tally.files, 'file')} written, "
+        "and no file is partially written; run the same command again to save all of them"
+    )
 
 
 def _print_summary(tally: Tally, began: float) -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
 from contextlib import ExitStack
 
 import pytest
@@ -14,9 +12,8 @@ from kvclient._calls import scan_pages
 from kvclient.testing import Cluster
 from kvnode.cli.cluster import target
 from kvnode.cli.main import main
-from tests.support.processes import tripwire
 from tests.support.processes.cluster_state import wait_noticed
-from tests.support.processes.nodes import environment, finished
+from tests.support.processes.commands import suspended
 
 pytestmark = pytest.mark.slow
 
@@ -47,21 +44,6 @@ def cut(cluster):
     wait_noticed(cluster, {name: frozenset({name}) for name in cluster.ids})
 
 
-def suspended(stack, cluster, *words):
-    """Start a command, and return its process once it has stopped itself after its first key."""
-    program = tripwire.program(after=1, signal=signal.SIGSTOP)
-    process = subprocess.Popen(
-        [*program, *map(str, words), "--seeds", cluster.seeds],
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        env=environment(),
-        text=True,
-    )
-    stack.enter_context(finished(process))
-    assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
-    return process
-
-
 def test_every_kind_of_scan_gives_up_during_a_cut(cluster, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(target, "OUTAGE_S", 0.1)
     cut(cluster)
@@ -87,13 +69,15 @@ def test_every_kind_of_scan_gives_up_during_a_cut(cluster, tmp_path, monkeypatch
 def test_a_scan_gives_up_if_a_cut_begins_while_it_runs(cluster, tmp_path):
     with ExitStack() as stack:
         commands = ("backup", tmp_path / "backup"), ("export",), ("save", "k", tmp_path / "files")
-        processes = [suspended(stack, cluster, *words) for words in commands]
+        processes = [stack.enter_context(suspended(cluster, *words)) for words in commands]
         cut(cluster)
         for process in processes:
             process.send_signal(signal.SIGCONT)
         for process in processes:
-            _, error = process.communicate(timeout=60)
+            output, error = process.communicate(timeout=60)
             assert (process.returncode, GAVE_UP in error) == (1, True), error
+            assert "0 failed" not in output + error
+        assert "not all files were saved: at least" in error
 
 
 def test_a_scan_survives_an_outage_that_is_shorter_than_the_limit(cluster, monkeypatch, capsys):

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from kvclient.testing import Cluster
+from tests.support.processes import tripwire
 from tests.support.processes.nodes import KVNODE, environment, finished
 
 
@@ -33,3 +38,19 @@ def run(cluster: Cluster, *words: object, status: int = 0, typed: str = "") -> s
         output, _ = process.communicate(typed, timeout=300)
     assert process.returncode == status, output
     return output
+
+
+@contextmanager
+def suspended(cluster: Cluster, *words: object) -> Iterator[subprocess.Popen[str]]:
+    """Start a command, and provide its process once it has stopped itself after its first key."""
+    program = tripwire.program(after=1, signal=signal.SIGSTOP)
+    process = subprocess.Popen(
+        [*program, *map(str, words), "--seeds", cluster.seeds],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env=environment(),
+        text=True,
+    )
+    with finished(process):
+        assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+        yield process

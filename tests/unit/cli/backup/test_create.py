@@ -58,17 +58,27 @@ def test_verify_names_the_damaged_file(
     assert str(place) in capsys.readouterr().err
 
 
+FLUSH = object()
+
+
 class Source:
-    """A keyspace whose scans yield these records, and raise these errors."""
+    """A keyspace whose scans yield these records, raise these errors, and reach these flushes."""
 
     def __init__(self, *scans, settings=CARTS, values=None):
         self.scans, self.current, self.values = list(scans), settings, values or {}
+        self.flushes = 0
 
     async def saved(self):
         for each in self.scans.pop(0):
             if isinstance(each, Exception):
                 raise each
+            if each is FLUSH:
+                self.flushes += 1
+                return
             yield each
+
+    async def generation(self):
+        return 1 + self.flushes
 
     async def settings(self):
         return self.current
@@ -100,6 +110,17 @@ def test_a_keyspace_that_is_recreated_during_its_scan_is_read_again(folder):
 
     assert space.n == 1
     assert list(keys_of(folder.read(*space.segments))) == [record(b"new")]
+
+
+def test_a_scan_that_a_flush_cuts_short_without_an_error_is_repeated(folder):
+    space = save(folder, Source([record(b"old"), FLUSH], [record(b"new")]))
+
+    assert list(keys_of(folder.read(*space.segments))) == [record(b"new")]
+
+
+def test_a_keyspace_that_is_flushed_during_every_scan_fails_the_backup(folder):
+    with pytest.raises(CommandError, match=r"no backup was saved.*flushed"):
+        save(folder, Source(*[[record(b"a"), FLUSH]] * 10))
 
 
 def test_a_keyspace_that_cannot_be_read_fails_the_backup(folder):

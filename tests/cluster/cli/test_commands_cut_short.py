@@ -1,0 +1,70 @@
+"""A command reports what it has really done if its keyspace is recreated while it runs."""
+
+from __future__ import annotations
+
+import json
+import signal
+
+import pytest
+
+from kvclient.testing import Cluster
+from kvnode.cli.backup.folder import BackupFolder
+from tests.support.processes.commands import suspended
+from tests.support.processes.nodes import wait_for_topology
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(scaled(1, soak=3), links=False) as started:
+        yield started
+
+
+@pytest.fixture
+def db(cluster):
+    with cluster.client(timeout=60) as client:
+        create(client)
+        yield client
+        client.drop_keyspace("carts")
+
+
+def create(db):
+    db.create_keyspace("carts")
+    wait_for_topology(db)
+
+
+def recreate(db):
+    db.drop_keyspace("carts")
+    create(db)
+
+
+def resume(process):
+    process.send_signal(signal.SIGCONT)
+    return process.communicate(timeout=60)
+
+
+def test_a_backup_warns_and_saves_the_new_keyspace(cluster, db, tmp_path):
+    db.keyspace("carts").put_many({f"old{n}": bytes(1_000) for n in range(scaled(10, soak=20_000))})
+    with suspended(cluster, "backup", tmp_path, "--keyspace", "carts") as process:
+        recreate(db)
+        db.keyspace("carts").put("new", b"v")
+        _, error = resume(process)
+
+    assert process.returncode == 0, error
+    assert "'carts' was flushed or recreated during the backup" in error
+    folder = BackupFolder(tmp_path)
+    assert [space.keys for space in folder.load(*folder.names()).keyspaces] == [1]
+
+
+def test_an_import_says_that_it_is_incomplete(cluster, db, tmp_path):
+    file = tmp_path / "rows.jsonl"
+    file.write_text("\n".join(json.dumps({"key": f"k{n}", "value": "v"}) for n in range(5_000)))
+    with suspended(cluster, "import", file, "--keyspace", "carts") as process:
+        recreate(db)
+        output, error = resume(process)
+
+    assert process.returncode != 0
+    assert "imported" not in output
+    assert "the import is incomplete: at least" in error
