@@ -28,9 +28,8 @@ VENV = ROOT / ".venv"
 BIN = VENV / "bin"
 LOCKS = {"run": ROOT / "requirements.lock", "dev": ROOT / "requirements-dev.lock"}
 UV = "uv==0.13.9"
-RARELY_IMPORTED = "/(django|mypyc?|pip|prompt_toolkit|pygments/lexers|setuptools)/"
-"""The paths that are not precompiled. They hold most of the files."""
-COMPILE = ("-m", "compileall", "-qq", "-j", "0", "-x", RARELY_IMPORTED)
+COMPILE = ("-m", "compileall", "-qq", "-j", "0", "-x", "/(mypyc?|pygments/lexers|setuptools)/")
+"""Paths that are not precompiled. They are half of all files, and are rarely imported."""
 OLDEST, NEWEST = (3, 11), (3, 14)
 """The supported Python versions. rocksdict and grpcio have no wheels for newer ones."""
 
