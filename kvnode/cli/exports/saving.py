@@ -23,6 +23,7 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
 from kvnode.cli.errors import FAILED, CommandError
+from kvnode.cli.exports.generation import require_same_generation
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import make_folder, writing
@@ -86,9 +87,10 @@ async def _save_files(
     ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         await wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout)
-        keyspace = client.keyspace(arguments.keyspace)
+        keyspace, topology = client.keyspace(arguments.keyspace), client.topology
         saving = Saver(keyspace.stored(), os.fsencode(arguments.folder), tally, shown)
         await saving.run(keyspace.keys(arguments.prefix), arguments.prefix, jobs=arguments.jobs)
+        await asyncio.to_thread(require_same_generation, client, arguments.keyspace, topology)
         if saving.typed_keys:
             _note_skipped(terminal.count(saving.typed_keys, "typed key"))
         await _note_collections(keyspace, arguments.prefix)

@@ -1,4 +1,4 @@
-"""A command reports what it has really done if its keyspace is recreated while it runs."""
+"""A command reports what it has really done if its keyspace is flushed or recreated meanwhile."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import signal
 
 import pytest
+import redis
 
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
@@ -40,6 +41,13 @@ def recreate(db):
     create(db)
 
 
+def flush(db):
+    host, port = db.topology.members[0].address.rsplit(":", 1)
+    with redis.Redis(host, int(port)) as connection:
+        connection.execute_command("SELECT", "carts")
+        connection.flushdb()
+
+
 def resume(process):
     process.send_signal(signal.SIGCONT)
     return process.communicate(timeout=60)
@@ -68,3 +76,31 @@ def test_an_import_says_that_it_is_incomplete(cluster, db, tmp_path):
     assert process.returncode != 0
     assert "imported" not in output
     assert "the import is incomplete: at least" in error
+
+
+@pytest.mark.parametrize("replace", [recreate, flush])
+def test_an_export_fails_and_keeps_the_earlier_file(cluster, db, tmp_path, replace):
+    file = tmp_path / "rows.jsonl"
+    file.write_text("an earlier export")
+    for number in range(scaled(3, soak=300)):
+        db.keyspace("carts").hash(f"cart{number}")["figs"] = b"1"
+    # The command stops after the first hash. Its scans may have ended by then.
+    with suspended(cluster, "export", "", "--out", file, "--keyspace", "carts") as process:
+        replace(db)
+        _, error = resume(process)
+
+    assert process.returncode != 0
+    assert "'carts' was" in error
+    assert file.read_text() == "an earlier export"
+
+
+@pytest.mark.parametrize("replace", [recreate, flush])
+def test_a_save_says_that_it_is_incomplete(cluster, db, tmp_path, replace):
+    db.keyspace("carts").put_many({f"k{n}": b"v" for n in range(scaled(10, soak=1_000))})
+    with suspended(cluster, "save", "k", tmp_path, "--jobs", 1, "--keyspace", "carts") as process:
+        replace(db)
+        output, error = resume(process)
+
+    assert process.returncode != 0
+    assert "saved" not in output
+    assert "not all files were saved" in error
