@@ -296,8 +296,10 @@ async def test_a_stopping_node_finishes_what_is_in_flight(tmp_path: Path) -> Non
 
 
 async def test_a_storage_thread_that_fails_ends_the_node_and_leaves_no_clean_mark(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    grpc_server = grpc.aio.server()
+    monkeypatch.setattr(grpc.aio, "server", lambda **_: grpc_server)
     cluster = Cluster(tmp_path, 1)
     node = Node(cluster, 1, host="127.0.0.1")
     task = asyncio.create_task(node.live())
@@ -315,6 +317,11 @@ async def test_a_storage_thread_that_fails_ends_the_node_and_leaves_no_clean_mar
     writing.cancel()
     assert failed.group_contains(StorageFenced)
     assert not (tmp_path / "n1" / "clean-stop").exists()
+    # A failed node leaves this work to the end of its process. If the garbage collector found a
+    # running gRPC server, it would block whichever test runs at that time.
+    await node.server._listener.close(grace_s=0)
+    await grpc_server.stop(None)
+    node.server._warm_start.close()
     engine.close(clean=False)
 
 
