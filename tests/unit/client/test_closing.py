@@ -208,6 +208,9 @@ db["k"] = b"v"
 """
 
 FORK = """
+import warnings
+# Since 3.12, Python itself warns about every fork of a process that has threads.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 held = db.session.export()
 other = db.start_session()
 ended = kvclient.Client({seeds!r})

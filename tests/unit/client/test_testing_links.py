@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -15,6 +14,8 @@ import pytest
 
 from kvclient.testing.files import KitError
 from kvclient.testing.links import Links
+from kvnode.cli.cluster.process import observed
+from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow
 
@@ -96,18 +97,8 @@ def test_watched_processes_and_directory_are_cleaned_up_when_the_parent_dies(
     ) as parent:
         assert parent.stdout is not None
         pids = [int(word) for word in parent.stdout.readline().split()]
-        handles = [os.pidfd_open(pid) for pid in pids]
         # the relay must survive a signal sent to the whole session
         os.kill(pids[1], signal.SIGTERM)
         parent.send_signal(signal.SIGKILL)
-    for handle in handles:
-        assert has_ended(handle, within_s=10), "it outlived whoever started it"
-        os.close(handle)
+    until(lambda: not any(map(observed, pids)))
     assert not folder.exists()
-
-
-def has_ended(handle: int, *, within_s: float) -> bool:
-    """Wait for the end of a process that is not our child."""
-    poll = select.poll()
-    poll.register(handle, select.POLLIN)
-    return bool(poll.poll(within_s * 1_000))
