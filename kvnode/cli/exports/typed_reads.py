@@ -1,13 +1,19 @@
 """Reads hashes, sets and the other typed keys as rows of an export, one for each member.
 
 The first pages of many keys share one request, so small keys need few round trips. A large key is
-read page by page. Like the export as a whole, its rows are then no snapshot.
+read page by page. Like the export as a whole, its rows are then no snapshot, but they include every
+member that existed throughout.
+
+A key is read again if it disappears or changes its type, or if a list's items shift between two
+pages. Its pages wait in a temporary file, so that the output has no rows of a failed attempt.
 """
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Iterable, Iterator
 from itertools import islice
+from tempfile import SpooledTemporaryFile
 from typing import Any, NamedTuple
 
 import kvclient
@@ -18,16 +24,25 @@ from kvproto.typed_keys import KeyType
 _KEYS_AT_ONCE = 32
 _PAGE_MEMBERS = 1_000
 _LIST_PAGE_ITEMS = 65_536
-"""A list has large pages, because a node reads through all items before the first one requested."""
+"""A list has large pages, because pops and pushes can shift its items only between two commands."""
+_ATTEMPTS = 3
+_MEMORY_BYTES = 16 << 20
+"""The pages of a key stay in memory up to this size."""
 _TYPES = {each.word: each for each in KeyType}
+_REDIS_TYPES = _TYPES | {"zset": KeyType.SORTED_SET}
 _SCANS = {KeyType.HASH: "HSCAN", KeyType.SET: "SSCAN", KeyType.SORTED_SET: "ZSCAN"}
+
+
+class _Changed(Exception):
+    """The key has changed so that the pages that were read do not fit together."""
 
 
 class _Page(NamedTuple):
     """A request for some members of a key."""
 
     key: bytes
-    key_type: KeyType
+    key_type: KeyType | None
+    """None if a plain value has replaced the typed key."""
     size: int
     start: Any = None
     """The cursor, index or id at which the page begins. None is the start of the key."""
@@ -39,7 +54,8 @@ class _Page(NamedTuple):
         if key_type in _SCANS:
             return _SCANS[key_type], key, start or 0, "COUNT", size
         if key_type is KeyType.LIST:
-            return "LRANGE", key, start or 0, (start or 0) + size - 1
+            # The reply ends with the next page's first item, which shows if the list has shifted.
+            return "LRANGE", key, start or 0, (start or 0) + size
         if key_type is KeyType.STREAM:
             return "XRANGE", key, start or "-", "+", "COUNT", size
         return "GET", key  # A HyperLogLog is returned in the format of Redis.
@@ -55,13 +71,13 @@ class _Page(NamedTuple):
             pairs = ((word, b"") for word in words) if is_set else _pairs(words)
             members = ((member, value, b"") for member, value in pairs)
         elif key_type is KeyType.LIST:
-            members = ((item, b"", b"") for item in reply)
-            following = (start or 0) + size if len(reply) == size else None
+            members = ((item, b"", b"") for item in reply[:size])
+            following = (start or 0) + size if len(reply) > size else None
         elif key_type is KeyType.STREAM:
             members = ((*pair, entry) for entry, words in reply for pair in _pairs(words))
             following = b"(" + reply[-1][0] if len(reply) == size else None
         else:
-            members, following = [(b"", reply, b"")] if reply else [], None
+            members, following = [] if reply is None else [(b"", reply, b"")], None
         rows = [
             Row(key, value, expires_ms, key_type=key_type, member=member, entry_id=entry)
             for member, value, entry in members
@@ -98,28 +114,73 @@ def member_rows(
         for page, (expiry, first) in zip(pages, _pairs(replies), strict=True):
             try:
                 yield from _rows_of_key(keyspace, page, expiry, first, timeout_s)
-            except kvclient.InvalidRequest as error:  # For example, the key's type has changed.
+            except kvclient.InvalidRequest as error:
                 yield Missing(page.key, str(error))
 
 
 def _rows_of_key(
     keyspace: kvclient.Keyspace, first: _Page, expiry: Any, reply: Any, timeout_s: float
-) -> Iterator[Row]:
+) -> Iterator[Row | Missing]:
     """Yield a key's rows. `expiry` and `reply` are the replies so far, or their errors."""
-    if isinstance(expiry, kvclient.KVError):
-        (expiry,) = keyspace.run_commands([("PEXPIRETIME", first.key)], timeout=timeout_s)
     if expiry == -2:
         return  # The key has no members, or was deleted after the scan.
-    if isinstance(reply, kvclient.KVError):
-        first, reply = _fetch(keyspace, first, timeout_s)
-    rows, page = first.parse(reply, max(0, expiry))
-    yield from rows
-    if page is not None and page.key_type is KeyType.LIST and page.size == _PAGE_MEMBERS:
-        page = page._replace(size=_LIST_PAGE_ITEMS)
+    if not any(isinstance(each, kvclient.KVError) for each in (expiry, reply)):
+        rows, following = first.parse(reply, max(0, expiry))
+        if following is None:
+            yield from rows
+            return
+    key, key_type = first.key, first.key_type
+    for _ in range(_ATTEMPTS):
+        try:
+            yield from _spooled(_pages_of_key(keyspace, key, key_type, timeout_s))
+        except (_Changed, kvclient.WrongType):
+            (word,) = keyspace.run_commands([("TYPE", key)], timeout=timeout_s)
+            key_type = _REDIS_TYPES.get(word)
+        else:
+            return
+    yield Missing(key, "it kept changing while it was read: pause its writers, or take a backup")
+
+
+def _pages_of_key(
+    keyspace: kvclient.Keyspace, key: bytes, key_type: KeyType | None, timeout_s: float
+) -> Iterator[list[Row]]:
+    """Yield the rows of each page of a key, from its start.
+
+    Raises:
+        _Changed: The key has disappeared, or the items of a list have shifted.
+        WrongType: The key has another type.
+    """
+    (expiry,) = keyspace.run_commands([("PEXPIRETIME", key)], timeout=timeout_s)
+    if expiry == -2:
+        return
+    is_list, overlap = key_type is KeyType.LIST, None
+    page: _Page | None = _Page(key, key_type, _LIST_PAGE_ITEMS if is_list else _PAGE_MEMBERS)
     while page is not None:
         page, reply = _fetch(keyspace, page, timeout_s)
-        rows, page = page.parse(reply, max(0, expiry))
-        yield from rows
+        if is_list:
+            if page.start and reply[:1] != overlap:
+                raise _Changed
+            overlap = reply[-1:]
+        rows, following = page.parse(reply, max(0, expiry))
+        if page.start and not rows and following is None:
+            # The scan of a deleted key ends like this too.
+            (exists,) = keyspace.run_commands([("EXISTS", key)], timeout=timeout_s)
+            if not exists:
+                raise _Changed
+        yield rows
+        page = following
+
+
+def _spooled(pages: Iterable[list[Row]]) -> Iterator[Row]:
+    """Yield the rows of all pages, but only after the last page has been read."""
+    with SpooledTemporaryFile(_MEMORY_BYTES) as file:
+        count = 0
+        for rows in pages:
+            pickle.dump(rows, file)
+            count += 1
+        file.seek(0)
+        for _ in range(count):
+            yield from pickle.load(file)
 
 
 def _fetch(keyspace: kvclient.Keyspace, page: _Page, timeout_s: float) -> tuple[_Page, Any]:

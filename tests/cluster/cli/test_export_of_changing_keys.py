@@ -1,0 +1,86 @@
+"""An export of a typed key is correct although a client changes the key between two pages."""
+
+import pytest
+
+from kvclient.testing import Cluster
+from kvnode.cli.exports import typed_reads
+from kvnode.cli.exports.rows import Missing, Row
+from kvproto.typed_keys import KeyType
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
+ITEMS = [b"%d" % number for number in range(300)]
+FILLS = {
+    KeyType.LIST: [("RPUSH", "k", *ITEMS)],
+    KeyType.SET: [("SADD", "k", *ITEMS)],
+    KeyType.HASH: [("HSET", "k", *(word for item in ITEMS for word in (item, item)))],
+    KeyType.STREAM: [("XADD", "k", "*", item, item) for item in ITEMS[:30]],
+}
+
+
+@pytest.fixture(scope="module")
+def db():
+    with Cluster(scaled(1, soak=3), links=False) as cluster, cluster.client(timeout=60) as client:
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def _small_pages(monkeypatch):
+    monkeypatch.setattr(typed_reads, "_PAGE_MEMBERS", 10)
+    monkeypatch.setattr(typed_reads, "_LIST_PAGE_ITEMS", 100)
+    monkeypatch.setattr(typed_reads, "_MEMORY_BYTES", 1_000)
+
+
+def export(db, key_type, change, *, after_pages):
+    """Fill and export a key. The commands `change` follow each page with one of these numbers."""
+    db.run_commands([("DEL", "k"), *FILLS[key_type]])
+
+    class Disturbed:
+        pages = 0
+
+        def run_commands(self, commands, timeout):
+            replies = db.run_commands(commands, timeout=timeout)
+            if commands[-1][0].endswith(("RANGE", "SCAN")):
+                self.pages += 1
+                if self.pages in after_pages:
+                    db.run_commands(change)
+            return replies
+
+    return list(typed_reads.member_rows(Disturbed(), iter([(b"k", key_type)]), 60))
+
+
+@pytest.mark.parametrize("page", [1, 2, 3])
+@pytest.mark.parametrize(
+    "change", [("LPOP", "k"), ("LPUSH", "k", "new"), ("LTRIM", "k", 250, -1), ("RPUSH", "k", "new")]
+)
+def test_no_item_of_a_list_is_skipped_or_repeated(db, change, page):
+    rows = export(db, KeyType.LIST, [change], after_pages=[page])
+    assert [row.member for row in rows] == list(db.list("k"))
+
+
+def test_a_busy_queue_that_fits_into_one_page_is_exported(db, monkeypatch):
+    monkeypatch.setattr(typed_reads, "_LIST_PAGE_ITEMS", len(ITEMS))
+    rows = export(db, KeyType.LIST, [("LPOP", "k")], after_pages=range(100))
+    assert [row.member for row in rows] == ITEMS[1:]
+
+
+def test_a_longer_list_that_keeps_shifting_fails_without_rows(db):
+    rows = export(db, KeyType.LIST, [("LPOP", "k")], after_pages=range(100))
+    assert [(type(row), row.key) for row in rows] == [(Missing, b"k")]
+
+
+@pytest.mark.parametrize("key_type", FILLS)
+def test_a_deleted_key_has_no_rows(db, key_type):
+    assert export(db, key_type, [("DEL", "k")], after_pages=[2]) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "row"),
+    [
+        (("SET", "k", "", "PXAT", 4 * 10**12), Row(b"k", b"", 4 * 10**12)),
+        (("ZADD", "k", 1, "m"), Row(b"k", b"1", key_type=KeyType.SORTED_SET, member=b"m")),
+    ],
+)
+def test_a_key_that_changes_its_type_has_only_its_new_rows(db, command, row):
+    assert export(db, KeyType.HASH, [("DEL", "k"), command], after_pages=[2]) == [row]
