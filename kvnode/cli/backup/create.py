@@ -115,7 +115,7 @@ async def _read_cluster(
             there = ", ".join(topology.keyspaces)
             raise CommandError(f"keyspace {unknown[0]!r} not found; available: {there}")
         names = named or list(topology.keyspaces)
-        has_caught_up = await wait_for_replicas(topology, names, arguments.timeout)
+        may_lack_writes = not await wait_for_replicas(topology, names, arguments.timeout)
         spaces = []
         for name in names:
             stored = client.keyspace(name).stored()
@@ -125,6 +125,7 @@ async def _read_cluster(
             if space is not None:
                 spaces.append(space)
                 if client.topology.generations.get(name) != topology.generations.get(name):
+                    may_lack_writes = True
                     print(
                         f"warning: keyspace {name!r} was flushed or recreated during the backup, "
                         "so the backup may lack its earlier contents",
@@ -147,7 +148,7 @@ async def _read_cluster(
             ended=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
             keyspaces=tuple(spaces),
             conflicts=tuple(writer.conflicts(lost)),
-            may_lack_writes=not has_caught_up,
+            may_lack_writes=may_lack_writes,
         )
         return snapshot, None if named else await users.read(client)
 

@@ -101,7 +101,9 @@ class Snapshot:
     conflicts: tuple[str, ...] = ()
     """The segments that hold the conflict log, as JSON Lines."""
     may_lack_writes: bool = False
-    """Whether replicas were read before they had caught up (kvnode.cli.repair.missed_writes)."""
+    """Whether replicas were read before they had caught up (kvnode.cli.repair.missed_writes),
+    or a keyspace was flushed or recreated during the backup.
+    """
 
     @property
     def keys(self) -> int:

@@ -33,6 +33,7 @@ from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point
 from kvnode.cli.backup.segments import count_keys, keys_of
 from kvnode.cli.backup.value_limit import check_value_limit
 from kvnode.cli.cluster import config_file, target
+from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.errors import CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.core.versions.saved import (
@@ -123,10 +124,15 @@ async def _restore_snapshot(
     folder, addresses = restorer.folder, target.reachable(arguments)
     wants_users = arguments.users or not (arguments.keyspace or arguments.into)
     saved_users = folder.users(snapshot.name) if wants_users else None
-    async with kvclient.AsyncClient(
-        addresses, timeout=arguments.timeout, session=False, **target.region_options(arguments)
-    ) as client:
+    async with (
+        kvclient.AsyncClient(
+            addresses, timeout=arguments.timeout, session=False, **target.region_options(arguments)
+        ) as client,
+        GenerationGuard(client) as guard,
+    ):
         target.check_cluster(client.topology.cluster_id, arguments)
+        for _, name in spaces:
+            guard.add(name)  # A flush would also remove the keys that a resumed restore skips.
         done = [await _resume_point(client, folder, space, name) for space, name in spaces]
         restorer.was_complete = all(point.has_all_values for point in done)
         restorer.has_begun = True
@@ -139,6 +145,7 @@ async def _restore_snapshot(
                 restorer.has_changed_keyspaces |= await settings.restore(
                     client, space, name, keep_existing=arguments.keep_settings
                 )
+                guard.add(name)
                 store = client.keyspace(name).stored()
                 async with settings.limit_lifted(client, name, keep=keep):
                     await restorer.keyspace(

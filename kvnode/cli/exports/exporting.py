@@ -20,11 +20,11 @@ import kvclient
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
+from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.data import notes
 from kvnode.cli.data.files import SHOWN_MAX
 from kvnode.cli.errors import FAILED
 from kvnode.cli.exports import csv_table, json_lines
-from kvnode.cli.exports.generation import require_same_generation
 from kvnode.cli.exports.rows import Missing, Row
 from kvnode.cli.exports.source import VALUE_MAX
 from kvnode.cli.exports.typed_reads import member_rows, typed_keys
@@ -47,11 +47,13 @@ def export(arguments: Arguments) -> int:
             arguments, bounds=target.scan_bounds(arguments), **target.region_options(arguments)
         ) as client,
         _written(arguments.out) as file,
+        GenerationGuard(client) as guard,
     ):
         asyncio.run(wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout))
+        guard.add(arguments.keyspace)
         kind = arguments.format or (arguments.out or "").casefold().rpartition(".")[2]
-        keyspace, topology = client.keyspace(arguments.keyspace), client.topology
-        settings = topology.keyspaces.get(arguments.keyspace)
+        keyspace = client.keyspace(arguments.keyspace)
+        settings = client.topology.keyspaces.get(arguments.keyspace)
         # If the keyspace has a default TTL, write "never" for values without an expiry. Otherwise a
         # re-import would give them that TTL.
         writes_never = settings is not None and settings.ttl_ms > 0
@@ -74,7 +76,6 @@ def export(arguments: Arguments) -> int:
                     missing += 1
                     _report_failure(row, missing)
                 _show(row, shown)
-        require_same_generation(client, arguments.keyspace, topology)
     took = terminal.seconds(time.monotonic() - began)
     done = f"exported {terminal.count(exported, 'key')} in {took}: {missing:,} failed"
     print(done, file=sys.stderr)

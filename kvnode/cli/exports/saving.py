@@ -21,9 +21,9 @@ from kvclient._routing.outages import QuorumLost
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
+from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
 from kvnode.cli.errors import FAILED, CommandError
-from kvnode.cli.exports.generation import require_same_generation
 from kvnode.cli.progress import Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import make_folder, writing
@@ -65,7 +65,7 @@ def save(arguments: Arguments) -> int:
 def _describe_progress(tally: Tally) -> str:
     return (
         f"not all files were saved: at least {terminal.count(tally.files, 'file')} written, "
-        "and no file is partially written; run the same command again to save all of them"
+        "and no file is partially written; run the same command again to save the current keys"
     )
 
 
@@ -87,10 +87,11 @@ async def _save_files(
     ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         await wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout)
-        keyspace, topology = client.keyspace(arguments.keyspace), client.topology
+        keyspace = client.keyspace(arguments.keyspace)
         saving = Saver(keyspace.stored(), os.fsencode(arguments.folder), tally, shown)
-        await saving.run(keyspace.keys(arguments.prefix), arguments.prefix, jobs=arguments.jobs)
-        await asyncio.to_thread(require_same_generation, client, arguments.keyspace, topology)
+        async with GenerationGuard(client) as guard:
+            guard.add(arguments.keyspace)
+            await saving.run(keyspace.keys(arguments.prefix), arguments.prefix, jobs=arguments.jobs)
         if saving.typed_keys:
             _note_skipped(terminal.count(saving.typed_keys, "typed key"))
         await _note_collections(keyspace, arguments.prefix)

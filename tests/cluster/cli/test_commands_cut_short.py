@@ -64,6 +64,21 @@ def test_a_backup_warns_and_saves_the_new_keyspace(cluster, db, tmp_path):
     assert "'carts' was flushed or recreated during the backup" in error
     folder = BackupFolder(tmp_path)
     assert [space.keys for space in folder.load(*folder.names()).keyspaces] == [1]
+    assert folder.load(*folder.names()).may_lack_writes  # --keep spares the previous backup.
+
+
+def test_a_restore_fails_if_a_keyspace_that_it_has_finished_is_flushed(cluster, db, tmp_path):
+    db.keyspace("carts").put("only", b"v")
+    with suspended(cluster, "backup", tmp_path, "--keyspace", "carts") as process:
+        resume(process)
+    flush(db)
+    with suspended(cluster, "restore", tmp_path, "--keyspace", "carts") as process:
+        flush(db)
+        output, error = resume(process)
+
+    assert process.returncode == 1
+    assert "restored" not in output
+    assert "'carts' was flushed or dropped" in error
 
 
 def test_an_import_says_that_it_is_incomplete(cluster, db, tmp_path):
@@ -89,18 +104,18 @@ def test_an_export_fails_and_keeps_the_earlier_file(cluster, db, tmp_path, repla
         replace(db)
         _, error = resume(process)
 
-    assert process.returncode != 0
+    assert process.returncode == 1
     assert "'carts' was" in error
     assert file.read_text() == "an earlier export"
 
 
 @pytest.mark.parametrize("replace", [recreate, flush])
 def test_a_save_says_that_it_is_incomplete(cluster, db, tmp_path, replace):
-    db.keyspace("carts").put_many({f"k{n}": b"v" for n in range(scaled(10, soak=1_000))})
+    db.keyspace("carts").put_many({f"k{n}": b"v" for n in range(scaled(10, soak=5_000))})
     with suspended(cluster, "save", "k", tmp_path, "--jobs", 1, "--keyspace", "carts") as process:
         replace(db)
         output, error = resume(process)
 
-    assert process.returncode != 0
+    assert process.returncode == 1
     assert "saved" not in output
     assert "not all files were saved" in error
