@@ -420,7 +420,7 @@ class Watch:
         """Watch the running process `pid`. On Linux this uses a pidfd, which is safe from pid
         reuse.
         """
-        os.kill(pid, 0)  # An unused pid raises, because it could later belong to any process.
+        os.kill(pid, 0)  # Refuse an unused pid, which an unrelated process could get later.
         opened = getattr(os, "pidfd_open", None)
         self._handles[pid] = None if opened is None else opened(pid)
 

@@ -145,7 +145,7 @@ async def _restore_snapshot(
                 restorer.has_changed_keyspaces |= await settings.restore(
                     client, space, name, keep_existing=arguments.keep_settings
                 )
-                guard.add(name)
+                guard.add(name)  # The keyspace may have been created just now.
                 store = client.keyspace(name).stored()
                 async with settings.limit_lifted(client, name, keep=keep):
                     await restorer.keyspace(

@@ -163,7 +163,7 @@ def _pages_of_key(
             overlap = reply[-1:]
         rows, following = page.parse(reply, max(0, expiry))
         if page.start and not rows and following is None:
-            # The scan of a deleted key ends like this too.
+            # An empty last page can also mean that the key was deleted.
             (exists,) = keyspace.run_commands([("EXISTS", key)], timeout=timeout_s)
             if not exists:
                 raise _Changed
