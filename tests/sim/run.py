@@ -387,7 +387,7 @@ class Running:
             node
             for node in self._core
             if (incarnation := world.hosts[node].incarnation) is not None
-            and incarnation.replica.proofs.is_proven(partition)
+            and partition not in incarnation.replica.proofs.unproven
         }
         needs = world.watch.levels.needs(world.topology, key, level)
         keyspace = self._keyspace_of(item)
@@ -430,7 +430,7 @@ class Running:
         """Return whether the core has r proven replicas."""
         incarnations = [self.world.hosts[node].incarnation for node in self._core_owners(item)]
         proven = sum(
-            incarnation is not None and incarnation.replica.proofs.is_proven(partition)
+            incarnation is not None and partition not in incarnation.replica.proofs.unproven
             for incarnation in incarnations
         )
         r = item.r or self._keyspace_of(item).r

@@ -50,6 +50,7 @@ class UnprovenPartitions:
         "_is_changed",
         "_is_missed",
         "_number",
+        "_owned",
         "_topology",
         "_unproven",
         "comparisons",
@@ -60,6 +61,7 @@ class UnprovenPartitions:
     def __init__(self, number: NodeNumber, topology: Topology, store_id: int = 0) -> None:
         self._number = number
         self._topology = topology
+        self._owned = frozenset(self.owned())
         self._unproven: dict[Partition, int] = {}
         """For each partition that is catching up (unproven), a generation number. It changes
         whenever the partition is marked unproven again.
@@ -92,8 +94,10 @@ class UnprovenPartitions:
     def is_proven(self, partition: Partition) -> bool:
         """Return whether this node has caught up with all acknowledged writes in the partition, so
         that its responses count towards the read quorum.
+
+        A node receives no writes of a partition that it does not own, so it is never proven there.
         """
-        return partition not in self._unproven
+        return partition in self._owned and partition not in self._unproven
 
     def is_fit(self, partition: Partition) -> bool:
         """Return whether this node has every conditional write that it may have accepted in a
@@ -194,8 +198,8 @@ class UnprovenPartitions:
         self.comparisons.follow(topology)
         self.fences.follow(topology)
         self._is_missed = None
-        owned = frozenset(self.owned())
-        for partition in [each for each in self._unproven if each not in owned]:
+        self._owned = frozenset(self.owned())
+        for partition in [each for each in self._unproven if each not in self._owned]:
             del self._unproven[partition]
             self._is_changed = True
         self._prove()

@@ -394,7 +394,8 @@ class Steps:
             return False
         replica = incarnation.replica
         partition = replica.trees.partition_of(key)
-        if not replica.proofs.is_proven(partition) or self._is_dropped(node, partition, replica):
+        is_catching_up = replica.proofs.unproven_generation(partition)
+        if is_catching_up or self._is_dropped(node, partition, replica):
             return True  # exchanges that began after the loss will restore them
         single = all(replica.node_clock.has_seen(partition, dot) for dot in context.dots)
         return single and not replica.node_clock.lacks(partition, Context(context.vector))

@@ -137,9 +137,10 @@ def _digest_only(full: SliceResponse) -> SliceResponse:
 
 
 def _joined(first: SliceResponse, second: SliceResponse) -> SliceResponse:
+    """Join two steps of a slice. The result counts towards the quorum only if both steps do."""
     return SliceResponse(
         second.id,
-        second.status,
+        second.status if first.status is Status.DONE else first.status,
         first.keys + second.keys,
         first.states + second.states,
         first.expiries + second.expiries,

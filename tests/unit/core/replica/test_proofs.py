@@ -222,6 +222,17 @@ def newcomer(topology: Topology = FILLING) -> UnprovenPartitions:
     return each
 
 
+def test_node_is_proven_only_while_it_owns_the_partition() -> None:
+    assert not UnprovenPartitions(E, FILLING).is_proven(P)
+    each = UnprovenPartitions(ME, FILLING)
+    handover = moving(TransferStage.HANDING_OVER, read=(D, B, C), other=(ME, B, C), terms={D: 4})
+    each.follow(handover)
+    assert each.is_proven(P)
+    each.follow(replace(handover, epoch=6, transfers=()))
+    assert not each.is_proven(P)
+    assert each.is_whole
+
+
 def test_pending_replica_needs_exchanges_with_enough_current_replicas() -> None:
     each = newcomer()
     assert not complete(each, B)

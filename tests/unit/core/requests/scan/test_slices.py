@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from kvnode.core.constants import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
@@ -175,16 +177,49 @@ def test_concurrent_slices_are_bounded() -> None:
     assert served(cluster, slice_request())[0].status is Status.DONE
 
 
-def test_one_turn_reads_only_one_step_of_a_slice() -> None:
-    cluster = scan_cluster()
+ROOM = partition_of_key(encode_key("default", b"room"), 4)
+
+
+def begin_slice_of_two_steps(cluster, node: int = 1) -> list[StorageKey]:
     keys = [encode_key("default", b"room", b"%05d" % number) for number in range(SLICE_STEP + 1)]
     for key in keys:
         store(cluster, key, record(version("a1", key=key)))
-    span, partition = entries_of(DEFAULT, b"room"), partition_of_key(keys[0], 4)
-    cluster.receive(2, 1, slice_request(span, partition=partition, limit=1 << 30))
+    request = slice_request(entries_of(DEFAULT, b"room"), partition=ROOM, limit=1 << 30)
+    cluster.receive(2 if node == 1 else 1, node, request)
+    return keys
+
+
+def test_one_turn_reads_only_one_step_of_a_slice() -> None:
+    cluster = scan_cluster()
+    keys = begin_slice_of_two_steps(cluster)
     assert cluster.messages(SliceResponse) == []
     cluster.step()
     assert [[*response.keys] for response in cluster.messages(SliceResponse)] == [keys]
+
+
+def test_slice_does_not_count_if_the_replica_catches_up_between_its_steps() -> None:
+    cluster = scan_cluster()
+    proofs = cluster[1].replica.proofs
+    proofs.mark_unproven([ROOM])
+    begin_slice_of_two_steps(cluster)
+    generation = proofs.unproven_generation(ROOM)
+    for peer in (2, 3):
+        proofs.on_complete(ROOM, peer, unproven_generation=generation, is_peer_proven=True)
+    assert proofs.is_proven(ROOM)
+    cluster.step()
+    assert [each.status for each in cluster.messages(SliceResponse)] == [Status.UNPROVEN]
+
+
+def test_slice_does_not_count_if_the_replica_gives_up_the_partition_between_its_steps() -> None:
+    cluster = scan_cluster(4)
+    topology, owners = cluster.topology, list(cluster.topology.owner_numbers)
+    node = owners[ROOM][0]
+    begin_slice_of_two_steps(cluster, node)
+    owners[ROOM] = tuple(each for each in cluster.hosts if each != node)
+    moved = replace(topology, epoch=topology.epoch + 1, owner_numbers=tuple(owners))
+    cluster[node].replica.follow(moved)
+    cluster.step()
+    assert [each.status for each in cluster.messages(SliceResponse)] == [Status.UNPROVEN]
 
 
 @pytest.mark.parametrize("is_reverse", [False, True])
