@@ -22,6 +22,7 @@ from kvnode.core.jobs.reaping.reap_proof import ReapProof
 from kvnode.core.messages.background import TakeOver
 from kvnode.core.messages.events import Instant, NodeNumber, Outbox
 from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.space import Space
 from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.requests.quorum.admission import Admission, AdmissionDecision
@@ -193,7 +194,12 @@ def _no_node_clock_is_adopted() -> list[Place]:
     return [(Holdings, "take_over", lambda *_: None), (healing, "_WAIT_US", 15_000_000)]
 
 
+def _a_node_is_proven_where_it_is_no_replica() -> list[Place]:
+    return [(UnprovenPartitions, "is_proven", lambda self, each: each not in self.unproven)]
+
+
 BEFORE: dict[str, Callable[[], Sequence[Place]]] = {
+    "a-wiped-node-has-an-outdated-topology": _a_node_is_proven_where_it_is_no_replica,
     "a-stored-promise-is-damaged": MUTANTS["durable"].places,
     "a-burst-between-regions-without-retries": _finished_operations_keep_their_slots,
     "a-burst-on-a-slow-disk-without-retries": _finished_operations_keep_their_slots,
