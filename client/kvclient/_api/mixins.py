@@ -1,12 +1,13 @@
 """Methods that only one of the two clients has.
 
-Each mixin has a sync and an async version, of which one adds no method. The async API inherits from
-the async version, so the sync API that is generated from it inherits from the sync version.
+Each mixin has a sync and an async version. The async API inherits from the async version, so the
+sync API that is generated from it inherits from the sync version.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Generic
 
 from kvclient._base.advice import Advice, AsyncAdvice
@@ -15,6 +16,7 @@ from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.connection import Connection
 from kvclient._calls.formats import Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
+from kvclient._calls.own_records import OwnRecords
 from kvclient._calls.raw_keyspace import RawKeyspace
 from kvclient._calls.validation import Key, Value
 from kvclient._routing.kinds import PEEK
@@ -84,10 +86,12 @@ class AsyncTypedItemAccess(AsyncAdvice, Generic[T]):
     """
 
 
-class RawAccess:
-    """Empty sync counterpart of `AsyncRawAccess`. Only the CLI needs raw access, and it uses the
-    async client.
-    """
+class RawAccess(KeyspaceView[Connection]):
+    """Adds the only raw access that the CLI needs with the sync client."""
+
+    def _own_record(self, key: bytes, timeout: float) -> bytes | None:
+        """Return the record that is stored under a key itself, as `OwnRecords.read` does."""
+        return self._connection.call(partial(OwnRecords(self._name).read, key), timeout)
 
 
 class AsyncRawAccess(KeyspaceView[AsyncConnection]):

@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import aclosing
+from functools import partial
 from typing import NamedTuple
 
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, validation
 from kvclient._calls import responses as answers
 from kvclient._calls.async_connection import AsyncConnection
+from kvclient._calls.commands import Pipeline, request_of
+from kvclient._calls.own_records import OwnRecords
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_pages import restore_page
 from kvclient._calls.update_loop import require_merged
 from kvclient._routing.router import KeyspaceSettings
 from kvclient._transport.conflict_merge import message_of
-from kvclient.errors import Reply, Unavailable
+from kvclient.errors import KVError, Reply, Unavailable
 from kvclient.results import Conflict
 from kvproto import kv_pb2 as pb
 
@@ -48,6 +52,7 @@ class RawKeyspace:
         self._connection = connection
         self._name = name
         self._pinned = 0
+        self._own_records = OwnRecords(name)
 
     async def generation(self) -> int:
         """Return the keyspace's latest known generation, which changes if the keyspace is flushed,
@@ -93,27 +98,45 @@ class RawKeyspace:
         answers.write_of(operation, self._connection.names)
 
     async def saved(self) -> AsyncGenerator[SavedRecord, None]:
-        """Yield every record, including tombstones, from r replicas and in a stable order.
+        """Yield the records of `saved_pages` one by one."""
+        async with aclosing(self.saved_pages()) as pages:
+            async for page in pages:
+                for record in page:
+                    yield record
+
+    async def saved_pages(self, collection: bytes = b"") -> AsyncGenerator[list[SavedRecord], None]:
+        """Yield every record, including tombstones, from r replicas and in a stable order. With
+        `collection`, yield only its entries and members.
 
         Later pages are fetched while the caller consumes the current one.
 
         Raises:
             KVError: A page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_RECORDS, None)
+        request = validation.listing(self._name, pb.LIST_RECORDS, None, collection=collection)
         ahead = ReadAhead()
         try:
             while True:
                 page = await self._connection.page(request, None, ahead)
                 # Let the requests for later pages leave before the caller occupies the loop.
                 await asyncio.sleep(0)
-                for row in page.entries:
-                    yield _new(SavedRecord, (row.collection, row.key, row.value))
+                rows = page.entries
+                yield [_new(SavedRecord, (row.collection, row.key, row.value)) for row in rows]
                 if not page.next:
                     return
                 request.cursor = page.next
         finally:
             ahead.is_abandoned = True
+
+    async def own_record(self, key: bytes, /) -> bytes | None:
+        """Return the record that is stored under a key itself, as `OwnRecords.read` does."""
+        return await self._connection.call(partial(self._own_records.read, key), None)
+
+    async def await_commands(self, key: bytes, /) -> bool:
+        """Wait for the Redis commands that are changing a key, and return whether that worked."""
+        pipeline = Pipeline(request_of(self._name, [("EXISTS", key)]), repeat_writes=False)
+        (reply,) = await self._connection.call(pipeline.run, None)
+        return not isinstance(reply, KVError)
 
     def first_owner(self, key: SavedRecord) -> int:
         """Return the numeric id of the node that is a key's first replica. The client must be

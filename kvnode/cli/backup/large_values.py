@@ -14,23 +14,21 @@ import itertools
 import math
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Protocol
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import terminal
+from kvnode.cli.backup.replaced_keys import RecordSource, unmixed_records
 from kvnode.cli.backup.typed_keys import without_deleted_members
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.versions.saved import SavedVersion, is_saved_header, packed, saved_versions
 from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, split
 
 
-class Source(Protocol):
+class Source(RecordSource, Protocol):
     """A keyspace whose records can be read exactly as the nodes store them."""
-
-    def saved(self) -> AsyncGenerator[SavedRecord, None]:
-        """Yield every record."""
 
     async def get(self, key: bytes, /) -> bytes | None:
         """Return the value that is stored under a key."""
@@ -40,7 +38,7 @@ async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
     """Yield the records of a keyspace, and then any chunks of large values that the scan missed."""
     manifests: list[tuple[bytes, SavedVersion, Manifest]] = []
     parts: dict[bytes, SavedVersion] = {}
-    async with aclosing(without_deleted_members(source.saved())) as records:
+    async with aclosing(without_deleted_members(unmixed_records(source))) as records:
         async for record in records:
             yield record
             if record.collection or is_saved_header(record.versions):

@@ -41,7 +41,7 @@ async def without_deleted_members(
             if not record.collection:
                 own = record
             if is_member(record):
-                header = _header_of(own) if own.key == record.collection else Header()
+                header = header_of(own.versions) if own.key == record.collection else Header()
                 for each in _member(record, header):
                     yield each
             elif not is_saved_header(record.versions):
@@ -58,8 +58,9 @@ def _own_record(record: SavedRecord) -> SavedRecord | None:
     return record if header is not None and header.type_at(0) else None
 
 
-def _header_of(record: SavedRecord) -> Header:
-    versions, header, _ = saved_contents(record.versions)
+def header_of(record: bytes) -> Header:
+    """Return the header in a key's own record. A plain value hides all older members."""
+    versions, header, _ = saved_contents(record)
     return header or Header(cleared_by(max((one.timestamp for one in versions), default=0)))
 
 

@@ -4,20 +4,21 @@ The first pages of many keys share one request, so small keys need few round tri
 read page by page. Like the export as a whole, its rows are then no snapshot, but they include every
 member that existed throughout.
 
-A key is read again if it disappears or changes its type, or if a list's items shift between two
-pages. Its pages wait in a temporary file, so that the output has no rows of a failed attempt.
+A key is read again if it is deleted or replaced, or if a list's items shift between two pages. Its
+pages wait in a temporary file, so that the output has no rows of a failed attempt.
 """
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import islice
-from tempfile import SpooledTemporaryFile
 from typing import Any, NamedTuple
 
 import kvclient
 from kvclient._routing.outages import QuorumLost
+from kvnode.cli.backup.replaced_keys import is_replaced
+from kvnode.cli.data.spool import Spool
 from kvnode.cli.exports.rows import Missing, Row
 from kvproto.typed_keys import KeyType
 
@@ -26,8 +27,6 @@ _PAGE_MEMBERS = 1_000
 _LIST_PAGE_ITEMS = 65_536
 """A list has large pages, because pops and pushes can shift its items only between two commands."""
 _ATTEMPTS = 3
-_MEMORY_BYTES = 16 << 20
-"""The pages of a key stay in memory up to this size."""
 _TYPES = {each.word: each for each in KeyType}
 _REDIS_TYPES = _TYPES | {"zset": KeyType.SORTED_SET}
 _SCANS = {KeyType.HASH: "HSCAN", KeyType.SET: "SSCAN", KeyType.SORTED_SET: "ZSCAN"}
@@ -147,9 +146,11 @@ def _pages_of_key(
     """Yield the rows of each page of a key, from its start.
 
     Raises:
-        _Changed: The key has disappeared, or the items of a list have shifted.
+        _Changed: The key has been deleted or replaced, or the items of a list have shifted.
         WrongType: The key has another type.
     """
+    own_record = partial(keyspace._own_record, key, timeout_s)  # noqa: SLF001
+    before = own_record()
     (expiry,) = keyspace.run_commands([("PEXPIRETIME", key)], timeout=timeout_s)
     if expiry == -2:
         return
@@ -162,10 +163,12 @@ def _pages_of_key(
                 raise _Changed
             overlap = reply[-1:]
         rows, following = page.parse(reply, max(0, expiry))
-        if page.start and not rows and following is None:
-            # An empty last page can also mean that the key was deleted.
-            (exists,) = keyspace.run_commands([("EXISTS", key)], timeout=timeout_s)
-            if not exists:
+        if page.start and following is None:
+            after = own_record()
+            if before is not None and after is not None and is_replaced(before, after):
+                raise _Changed
+            # An empty last page can also mean that the key has expired, which changes no record.
+            if not rows and keyspace.run_commands([("EXISTS", key)], timeout=timeout_s) == [0]:
                 raise _Changed
         yield rows
         page = following
@@ -173,14 +176,10 @@ def _pages_of_key(
 
 def _spooled(pages: Iterable[list[Row]]) -> Iterator[Row]:
     """Yield the rows of all pages, but only after the last page has been read."""
-    with SpooledTemporaryFile(_MEMORY_BYTES) as file:
-        count = 0
+    with Spool[Row]() as spool:
         for rows in pages:
-            pickle.dump(rows, file)
-            count += 1
-        file.seek(0)
-        for _ in range(count):
-            yield from pickle.load(file)
+            spool.add(rows)
+        yield from spool
 
 
 def _fetch(keyspace: kvclient.Keyspace, page: _Page, timeout_s: float) -> tuple[_Page, Any]:

@@ -3,6 +3,7 @@
 import pytest
 
 from kvclient.testing import Cluster
+from kvnode.cli.data import spool
 from kvnode.cli.exports import typed_reads
 from kvnode.cli.exports.rows import Missing, Row
 from kvproto.typed_keys import KeyType
@@ -29,7 +30,7 @@ def db():
 def _small_pages(monkeypatch):
     monkeypatch.setattr(typed_reads, "_PAGE_MEMBERS", 10)
     monkeypatch.setattr(typed_reads, "_LIST_PAGE_ITEMS", 100)
-    monkeypatch.setattr(typed_reads, "_MEMORY_BYTES", 1_000)
+    monkeypatch.setattr(spool, "_MEMORY_BYTES", 1_000)
 
 
 def export(db, key_type, change, *, after_pages):
@@ -38,6 +39,7 @@ def export(db, key_type, change, *, after_pages):
 
     class Disturbed:
         pages = 0
+        _own_record = db._own_record
 
         def run_commands(self, commands, timeout):
             replies = db.run_commands(commands, timeout=timeout)
@@ -84,3 +86,15 @@ def test_a_deleted_key_has_no_rows(db, key_type):
 )
 def test_a_key_that_changes_its_type_has_only_its_new_rows(db, command, row):
     assert export(db, KeyType.HASH, [("DEL", "k"), command], after_pages=[2]) == [row]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        [("DEL", "k"), ("HSET", "k", "0", "new", "99", "new")],
+        [("HSET", "other", "0", "new", "99", "new"), ("RENAME", "other", "k")],
+    ],
+)
+def test_a_replaced_hash_has_only_its_new_fields(db, change):
+    rows = export(db, KeyType.HASH, change, after_pages=[3])
+    assert {row.member: row.value for row in rows} == {b"0": b"new", b"99": b"new"}

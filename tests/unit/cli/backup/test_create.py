@@ -68,14 +68,14 @@ class Source:
         self.scans, self.current, self.values = list(scans), settings, values or {}
         self.flushes = 0
 
-    async def saved(self):
+    async def saved_pages(self):
         for each in self.scans.pop(0):
             if isinstance(each, Exception):
                 raise each
             if each is FLUSH:
                 self.flushes += 1
                 return
-            yield each
+            yield [each]
 
     async def generation(self):
         return 1 + self.flushes

@@ -60,6 +60,9 @@ class Blocking:
     def run_commands(self, commands, timeout=None):
         return self._run(self._keyspace.run_commands(commands))
 
+    def _own_record(self, key, timeout):
+        return None  # as from an older release
+
     def key_types(self, prefix=b"", timeout=None):
         return Listing(self._key_types())
 

@@ -1,0 +1,49 @@
+"""Reads the record that is stored under a key itself, which for a typed key is its header.
+
+A get refuses typed keys, so the record is read with a scan of the key's token alone.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvclient._calls import validation
+from kvclient._calls.scan_pages import page_of
+from kvproto import kv_pb2 as pb
+from kvproto.token import token
+
+if TYPE_CHECKING:
+    from kvclient._transport.cluster_connection import ClusterConnection
+
+_TOKENS = 1 << 64
+
+
+class OwnRecords:
+    """Reads single records of one keyspace in their backup encoding."""
+
+    def __init__(self, keyspace: str) -> None:
+        self._keyspace = keyspace
+        self._has_token_ranges: bool | None = None
+        """Whether all nodes can limit a scan to a range of tokens, once that is known."""
+
+    async def read(self, key: bytes, cluster: ClusterConnection, timeout_s: float) -> bytes | None:
+        """Return a key's record, which is empty if it has none, or raise KVError.
+
+        The result is None if the cluster has a node that is too old for such a scan.
+        """
+        request = validation.listing(self._keyspace, pb.LIST_RECORDS, None, prefix=key)
+        request.limit = 1
+        if self._has_token_ranges is None:
+            request.end_token = 1
+            self._has_token_ranges = (await page_of(cluster, request, timeout_s)).in_token_range
+        if not self._has_token_ranges:
+            return None
+        request.first_token = token(self._keyspace, key)
+        request.end_token = (request.first_token + 1) % _TOKENS
+        while True:
+            page = await page_of(cluster, request, timeout_s)
+            for row in page.entries:
+                return row.value if (row.collection, row.key) == (b"", key) else b""
+            if page.ends_token_range or not page.next:
+                return b""
+            request.cursor = page.next

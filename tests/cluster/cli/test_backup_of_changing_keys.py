@@ -1,0 +1,105 @@
+"""A backup of a typed key is correct although a client replaces the key between two pages."""
+
+import asyncio
+import itertools
+
+import pytest
+
+import kvclient
+from kvclient.testing import Cluster
+from kvnode.cli.backup.large_values import with_all_parts
+from kvnode.cli.backup.segments import is_member
+from kvnode.core.constants import PAGE_BYTES
+from kvnode.core.versions.saved import saved_contents
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
+FIELDS = 40
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(scaled(1, soak=3), links=False) as running:
+        yield running
+
+
+@pytest.fixture
+def key(cluster):
+    with cluster.client(timeout=60) as db:
+        name = b"k%d" % next(NUMBERS)
+        db.run_commands(fill(name, b"old"))
+        yield name
+        db.run_commands([("DEL", name)])
+
+
+def fill(key, word):
+    """Return the commands that write a hash of several pages."""
+    value = word.ljust(2 * PAGE_BYTES // FIELDS)
+    return [("HSET", key, number, value) for number in range(FIELDS)]
+
+
+def backup(cluster, key, change, *, times=1):
+    """Return the values that a backup has for a key and its members, and the number of its scans.
+
+    The commands `change` follow the key's first page in each of the first `times` scans.
+    """
+    scans = 0
+
+    async def read():
+        # A scan with read-ahead would have its next page before the change.
+        async with kvclient.AsyncClient(cluster.seeds, timeout=60) as db:
+            stored, page_of = db.stored(), db._connection.page
+            db._connection.page = lambda request, timeout, ahead: page_of(request, timeout)
+            pages = stored.saved_pages
+
+            async def disturbed(collection=b""):
+                nonlocal scans
+                scans += 1
+                is_due = scans <= times
+                async for page in pages(collection):
+                    if is_due and any(each.collection == key for each in page):
+                        is_due = False
+                        await db.run_commands(change)
+                    yield page
+
+            stored.saved_pages = disturbed
+            return [each async for each in with_all_parts(stored)]
+
+    values = [
+        version.value.strip()
+        for each in asyncio.run(read())
+        if key == (each.collection if is_member(each) else each.key)
+        for version in saved_contents(each.versions).versions
+        if not version.is_deleted
+    ]
+    return values, scans
+
+
+def test_a_rewritten_hash_has_only_its_new_fields(cluster, key):
+    values, _ = backup(cluster, key, [("DEL", key), *fill(key, b"new")])
+    assert values == [b"new"] * FIELDS
+
+
+def test_a_hash_that_a_rename_replaces_has_only_its_new_fields(cluster, key):
+    values, _ = backup(cluster, key, [("HSET", "other", "f", "new"), ("RENAME", "other", key)])
+    assert values == [b"new"]
+
+
+def test_a_deleted_hash_has_no_fields(cluster, key):
+    assert backup(cluster, key, [("DEL", key)])[0] == []
+
+
+def test_a_hash_that_becomes_a_string_is_saved_as_that(cluster, key):
+    assert backup(cluster, key, [("SET", key, "text")])[0] == [b"text"]
+
+
+def test_other_writes_cause_no_second_read(cluster, key):
+    values, scans = backup(cluster, key, [("HSET", key, "f", "new"), ("EXPIRE", key, 3_600)])
+    assert (values.count(b"old"), scans) == (FIELDS, 1)
+
+
+def test_a_hash_that_is_replaced_during_every_read_is_named_in_a_warning(cluster, key, capsys):
+    backup(cluster, key, [("DEL", key), *fill(key, b"new")], times=100)
+    assert key.decode() in capsys.readouterr().err
