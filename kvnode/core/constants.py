@@ -174,7 +174,12 @@ SLICES_AT_ONCE = 64
 """The maximum number of partitions that a scan reads at once when each holds few matching keys."""
 
 PAGES_MAX = 64
-"""The most scan pages that a node coordinates at once. Further clients must retry."""
+"""The most scan pages that a node coordinates at once."""
+PAGES_QUEUED_MAX = 4_096
+"""The most further pages that wait for their turn. Beyond that, clients must retry.
+
+Each HGETALL in a pipeline is a page, so a single connection can request more than `PAGES_MAX`.
+"""
 PAGE_KEYS, PAGE_KEYS_BUSY = 2_048, 128
 """The maximum number of keys in one page of a scan: normally, and while the node also serves other
 clients. A large page also keeps the receiving client's CPU busy for long.

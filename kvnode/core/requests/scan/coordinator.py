@@ -21,14 +21,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import compress, filterfalse
+from itertools import chain, compress, filterfalse
 from operator import attrgetter
 from typing import Any
 
 from kvnode.core.base.pacing import page_rests_until
 from kvnode.core.base.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.base.timer_wheel import earliest
-from kvnode.core.constants import OVERLOADED_RETRY_MS, PAGE_READS, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
+from kvnode.core.constants import (
+    OVERLOADED_RETRY_MS,
+    PAGE_READS,
+    PAGES_MAX,
+    PAGES_QUEUED_MAX,
+    SLICE_BUSY,
+    SLICE_KEYS,
+)
 from kvnode.core.keys import (
     CACHE_LOCK_AT,
     CACHE_LOCK_MARK,
@@ -97,7 +104,7 @@ class ScanCoordinator:
 
     __slots__ = (
         "_cluster_key", "_coordinator", "_is_busy", "_now", "_out", "_pages",
-        "_parts", "_reads", "_replica", "_slices",
+        "_parts", "_queued", "_reads", "_replica", "_slices",
         "_throttled_until", "_unread", "_waiting", "_wall_ms",
     )  # fmt: skip
 
@@ -109,6 +116,8 @@ class ScanCoordinator:
         self._coordinator = coordinator
         self._cluster_key = cluster_key
         self._pages: dict[ScanPage, None] = {}
+        self._queued: dict[ScanPage, None] = {}
+        """The pages that have not started, because `PAGES_MAX` others were in progress."""
         self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
         """The per-partition parts of scan pages that are waiting for owners, by request id."""
         self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
@@ -127,12 +136,14 @@ class ScanCoordinator:
 
     def next_wake(self) -> Instant | None:
         """Return when `end` must be called next, or None if no page is in progress."""
+        if self._queued and len(self._pages) < PAGES_MAX:
+            return self._now
         if not self._pages:
             return None  # The usual case: no scan is in progress.
         # While one long scan is running a step, the waiting scans need no timer: they resume when
         # that step finishes.
         resume_at = self._throttled_until if self._waiting and not self._is_one_working() else None
-        return earliest(resume_at, min(map(_ENDS_AT, self._pages)))
+        return earliest(resume_at, min(map(_ENDS_AT, chain(self._pages, self._queued))))
 
     # ---- events --------------------------------------------------------------------------
 
@@ -141,19 +152,14 @@ class ScanCoordinator:
         self._out, self._now, self._wall_ms, self._is_busy = out, now, wall_ms, is_busy
 
     def on_lists(self, event: ClientLists) -> None:
-        """Start the pages that a client has requested."""
+        """Start or queue the pages that a client has requested."""
         for request in event.lists:
-            page = ScanPage(
-                event.session,
-                self._with_current_quorum(request),
-                self._now,
-                self._round_trip_us(request),
-            )
             if (refusal := self._refusal(request)) is not None:
                 self._send(event.session, refusal)
-                continue
-            self._pages[page] = None
-            self._advance(page)
+            elif self._queued or len(self._pages) >= PAGES_MAX:
+                self._queued[self._new_page(event.session, request)] = None
+            else:
+                self._start(self._new_page(event.session, request))
 
     def on_response(self, node: NodeNumber, response: SliceResponse | Any) -> None:
         """Handle an owner's response with the keys of a scanned range.
@@ -181,13 +187,27 @@ class ScanCoordinator:
         """Restart the outstanding requests of all scans, because the topology has changed."""
         for page in list(self._pages):
             self._drop_parts(page)
-            keyspace = self._replica.topology.stored(page.request.keyspace.stored)
-            if keyspace is None:
-                page.failure = self._failed(page.request, ErrorCode.UNKNOWN_KEYSPACE, _DROPPED)
-                self._answer(page)
-            else:
-                page.request = self._with_current_quorum(page.request)
-                self._advance(page)
+            self._start(page)
+
+    def _start_queued(self) -> None:
+        while self._queued and len(self._pages) < PAGES_MAX:
+            page = next(iter(self._queued))
+            del self._queued[page]
+            # The wait must not use up the time that a page has for reading.
+            self._start(self._new_page(page.session, page.request))
+
+    def _new_page(self, session: int, request: ClientList) -> ScanPage:
+        return ScanPage(session, request, self._now, self._round_trip_us(request))
+
+    def _start(self, page: ScanPage) -> None:
+        """Start or restart a page under the current topology."""
+        self._pages[page] = None
+        if self._replica.topology.stored(page.request.keyspace.stored) is None:
+            page.failure = self._failed(page.request, ErrorCode.UNKNOWN_KEYSPACE, _DROPPED)
+            self._answer(page)
+        else:
+            page.request = self._with_current_quorum(page.request)
+            self._advance(page)
 
     def _round_trip_us(self, request: ClientList) -> int:
         """Return the longest round trip to the other regions that a scan may wait for, or 0."""
@@ -206,13 +226,14 @@ class ScanCoordinator:
         return request._replace(keyspace=now, r=now.r_for(request.r, before))
 
     def end(self, *, is_busy: bool) -> None:
-        """Finish an iteration of the node's loop: time pages out, and resume throttled ones."""
+        """Finish an iteration of the node's loop: time pages out, and resume waiting ones."""
         self._is_busy = is_busy
-        for page in [page for page in self._pages if page.ends_at <= self._now]:
+        for page in [page for page in (*self._pages, *self._queued) if page.ends_at <= self._now]:
             page.failure = self._failed(page.request, ErrorCode.TIMEOUT, "the deadline passed")
             self._answer(page)
         while self._waiting and not self._is_throttled(self._waiting[0]):
             self._advance(self._waiting.popleft())
+        self._start_queued()
 
     # ---- steps of a page -----------------------------------------------------------------
 
@@ -280,7 +301,7 @@ class ScanCoordinator:
 
     def _answer(self, page: ScanPage) -> None:
         self._drop_parts(page)
-        del self._pages[page]
+        del (self._queued if page in self._queued else self._pages)[page]
         failure = page.failure
         if failure is not None and page.has_moved and failure.code not in _PERMANENT_ERRORS:
             failure = None  # Return the partial page. The next page retries the rest of the range.
@@ -499,8 +520,8 @@ class ScanCoordinator:
     # ---- failures ------------------------------------------------------------------------
 
     def _refusal(self, request: ClientList) -> Failure | None:
-        if len(self._pages) >= PAGES_MAX:
-            text = f"node overloaded: {len(self._pages)} scans are in progress"
+        if len(self._queued) >= PAGES_QUEUED_MAX:
+            text = f"node overloaded: {len(self._queued):,} scans are waiting"
             failure = self._failed(request, ErrorCode.OVERLOADED, text)
             return failure._replace(retry_after_ms=OVERLOADED_RETRY_MS)
         if self._coordinator.clock_is_off:

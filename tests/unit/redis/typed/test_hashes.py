@@ -106,3 +106,12 @@ async def test_hscan_returns_a_hash_that_is_too_large_for_one_reply(site):
         fields += map(int, page[::2])
     assert sorted(fields) == list(range(12))
     assert int(await redis("HRANDFIELD", "k")) in fields
+
+
+@pytest.mark.slow
+async def test_long_pipelines_of_several_connections_read_every_hash(site):
+    numbers = range(300)
+    await site.connect().pipeline(*(f"HSET k{number} f {number}" for number in numbers))
+    reads = [f"HGETALL k{number}" for number in numbers]
+    replies = await asyncio.gather(*(site.connect().pipeline(*reads) for _ in range(3)))
+    assert replies == [[[b"f", b"%d" % number] for number in numbers]] * 3

@@ -26,6 +26,7 @@ from kvnode.core.messages.scans import (
     SliceResponse,
 )
 from kvnode.core.requests.key_ranges import all_entries_of, entries_of, keys_of
+from kvnode.core.requests.scan import coordinator
 from kvnode.core.ring.changes import DropKeyspace, changed
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.saved import saved, saved_versions
@@ -401,12 +402,45 @@ def test_a_page_is_answered_before_its_deadline() -> None:
     assert failure(cluster).code is ErrorCode.TIMEOUT
 
 
-def test_too_many_concurrent_pages_are_refused_with_a_retry_delay() -> None:
+def with_all_pages_stalled() -> Cluster:
     cluster = cores()
     stall(cluster, 2, 3)
     for _ in range(PAGES_MAX):
-        scan_page(cluster, EVERY)
+        scan_page(cluster, entries_of(DEFAULT, b"room"))
+    return cluster
+
+
+def test_a_page_that_has_waited_for_its_turn_has_its_full_time_for_reading() -> None:
+    cluster = with_all_pages_stalled()
     scan_page(cluster, EVERY)
+    cluster.advance(1)
+    assert cluster.pages == []
+    cluster.release()
+    assert len(cluster.pages) == PAGES_MAX + 1
+    assert sum(len(page.listed) for page in cluster.pages) == len(KEYS)
+
+
+def test_a_waiting_page_is_answered_before_its_deadline() -> None:
+    cluster = with_all_pages_stalled()
+    scan_page(cluster, EVERY, deadline_us=cluster.now + 100_000)
+    cluster.advance(0.1)
+    assert failure(cluster).code is ErrorCode.TIMEOUT
+
+
+def test_a_waiting_page_fails_if_its_keyspace_is_dropped() -> None:
+    cluster = with_all_pages_stalled()
+    scan_page(cluster, keys_of(SIBLINGS), keyspace=SIBLINGS)
+    cluster.install(changed(cluster.topology, [DropKeyspace("siblings")], b"drop"))
+    cluster.release()
+    codes = [page.code for page in cluster.pages if isinstance(page, Failure)]
+    assert codes == [ErrorCode.UNKNOWN_KEYSPACE]
+
+
+def test_too_many_waiting_pages_are_refused_with_a_retry_delay(monkeypatch) -> None:
+    monkeypatch.setattr(coordinator, "PAGES_QUEUED_MAX", 2)
+    cluster = with_all_pages_stalled()
+    for _ in range(3):
+        scan_page(cluster, EVERY)
     assert failure(cluster).code is ErrorCode.OVERLOADED
     assert failure(cluster).retry_after_ms > 0
 
