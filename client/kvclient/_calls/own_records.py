@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from kvclient._calls import validation
 from kvclient._calls.scan_pages import page_of
+from kvclient.errors import PermissionDenied
 from kvproto import kv_pb2 as pb
 from kvproto.token import token
 
@@ -23,20 +24,24 @@ class OwnRecords:
 
     def __init__(self, keyspace: str) -> None:
         self._keyspace = keyspace
-        self._has_token_ranges: bool | None = None
-        """Whether all nodes can limit a scan to a range of tokens, once that is known."""
+        self._is_possible: bool | None = None
+        """Whether the cluster serves such scans to this user, once that is known."""
 
     async def read(self, key: bytes, cluster: ClusterConnection, timeout_s: float) -> bytes | None:
         """Return a key's record, which is empty if it has none, or raise KVError.
 
-        The result is None if the cluster has a node that is too old for such a scan.
+        The result is None if a node is too old to limit a scan to one token, or if the user may
+        not read the whole keyspace, which every scan of records requires.
         """
         request = validation.listing(self._keyspace, pb.LIST_RECORDS, None, prefix=key)
         request.limit = 1
-        if self._has_token_ranges is None:
+        if self._is_possible is None:
             request.end_token = 1
-            self._has_token_ranges = (await page_of(cluster, request, timeout_s)).in_token_range
-        if not self._has_token_ranges:
+            try:
+                self._is_possible = (await page_of(cluster, request, timeout_s)).in_token_range
+            except PermissionDenied:
+                self._is_possible = False
+        if not self._is_possible:
             return None
         request.first_token = token(self._keyspace, key)
         request.end_token = (request.first_token + 1) % _TOKENS

@@ -5,6 +5,10 @@ second look at the header, the backup would hold the deleted members together wi
 
 That look costs a request, so it is spent on the keys that take long to read: those that reach the
 end of a page, and the large ones. Their records wait in a spool until then.
+
+A scan takes no latches, so it can also pass a key after a transaction or RENAME has deleted it, and
+before that command has written the new members. A key that has just been deleted is therefore read
+again once its commands have ended.
 """
 
 from __future__ import annotations
@@ -14,19 +18,19 @@ import time
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
 from itertools import groupby
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import terminal
 from kvnode.cli.backup.typed_keys import header_of
 from kvnode.cli.data.spool import Spool
 from kvnode.core.constants import SLICE_BUSY
-from kvnode.core.versions.saved import is_saved_header
+from kvnode.core.versions.saved import is_saved_header, saved_contents
 from kvproto.timestamps import ms_of_hlc
 
-_ATTEMPTS = 3
-_RECENT_S = 60
-"""A command that deleted a key this long before a scan may still be writing its new members."""
+_ATTEMPTS = 5
+_RECENT_S = 10
+"""A command that has deleted a key this recently may still be writing the key's new members."""
 
 
 class RecordSource(Protocol):
@@ -42,28 +46,36 @@ class RecordSource(Protocol):
         """Wait for the Redis commands that are changing a key, and return whether that worked."""
 
 
+class _HeldKey(NamedTuple):
+    """A key whose records wait in the spool."""
+
+    own: SavedRecord
+    is_just_deleted: bool
+
+
 async def unmixed_records(source: RecordSource) -> AsyncGenerator[SavedRecord, None]:
     """Yield the records of a keyspace in scan order."""
-    held: SavedRecord | None = None
-    recent_ms = 1_000 * (time.time() - _RECENT_S)
+    held: _HeldKey | None = None
     with Spool[SavedRecord]() as spool:
         async with aclosing(source.saved_pages()) as pages:
             async for page in pages:
+                recent_ms = 1_000 * (time.time() - _RECENT_S)
                 for run in _runs(page):
-                    if held is not None and run[0].collection != held.key:
-                        for record in await _verified(source, held, spool, recent_ms):
+                    if held is not None and run[0].collection != held.own.key:
+                        for record in await _verified(source, held, spool):
                             yield record
-                        held = None
-                    if (run[-1] is page[-1] or len(run) >= SLICE_BUSY) and _is_typed(run[0]):
-                        held = run[0]
                         spool.clear()
+                        held = None
+                    if is_saved_header(run[0].versions):
+                        is_slow = run[-1] is page[-1] or len(run) >= SLICE_BUSY
+                        held = _to_hold(run[0], recent_ms, is_slow=is_slow)
                     if held is None:
                         for record in run:
                             yield record
                     else:
                         spool.add(run)
         if held is not None:
-            for record in await _verified(source, held, spool, recent_ms):
+            for record in await _verified(source, held, spool):
                 yield record
 
 
@@ -80,20 +92,27 @@ def _runs(page: list[SavedRecord]) -> Iterator[list[SavedRecord]]:
     return (list(run) for _, run in groupby(page, lambda each: each.collection or each.key))
 
 
-def _is_typed(record: SavedRecord) -> bool:
-    return is_saved_header(record.versions) and header_of(record.versions).type_at(0) is not None
+def _to_hold(own: SavedRecord, recent_ms: float, *, is_slow: bool) -> _HeldKey | None:
+    """Return a key with a header if it needs a second look."""
+    header = header_of(own.versions)
+    if _is_string(own.versions):
+        return None
+    is_just_deleted = ms_of_hlc(header.cleared) > recent_ms
+    is_needed = is_just_deleted or (is_slow and header.type_at(0) is not None)
+    return _HeldKey(own, is_just_deleted) if is_needed else None
+
+
+def _is_string(record: bytes) -> bool:
+    return any(not version.is_deleted for version in saved_contents(record).versions)
 
 
 async def _verified(
-    source: RecordSource, own: SavedRecord, spool: Spool[SavedRecord], recent_ms: float
+    source: RecordSource, held: _HeldKey, spool: Spool[SavedRecord]
 ) -> Spool[SavedRecord]:
-    """Return the spool of a key's records, which is filled again if the key has been replaced
-    since `own` was read, or after the time `recent_ms`.
-    """
-    key, before = own.key, own.versions
+    """Return the spool of a key's records, which is filled again if they may not fit together."""
+    own, key = held.own, held.own.key
     after = await source.own_record(key)
-    is_recent = ms_of_hlc(header_of(before).cleared) > recent_ms
-    if after is None or not (is_recent or is_replaced(before, after)):
+    if after is None or not (held.is_just_deleted or is_replaced(own.versions, after)):
         return spool
     for _ in range(_ATTEMPTS):
         before = after
@@ -109,7 +128,7 @@ async def _verified(
             return spool
     print(
         f"warning: {terminal.brief(key)} was being replaced each time that it was read, "
-        "so the backup may hold parts of its old and new contents",
+        "so the backup may lack it, or hold parts of its old and new contents",
         file=sys.stderr,
     )
     return spool

@@ -28,7 +28,7 @@ from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.rows import Missing, Row
 from kvnode.cli.exports.source import VALUE_MAX
 from kvnode.cli.exports.typed_reads import member_rows, typed_keys
-from kvnode.cli.progress import Progress, progress
+from kvnode.cli.progress import progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import is_stream, writing
 
@@ -70,12 +70,14 @@ def export(arguments: Arguments) -> int:
             for row in rows:
                 if isinstance(row, Row):
                     sheet.write(row._replace(ttl_s=math.inf) if writes_never else row)
-                    exported += row.key != last_typed
+                    shown.bytes_done(len(row.value))
+                    if row.key != last_typed:
+                        exported += 1
+                        shown.file_done()
                     last_typed = row.key if row.key_type else None
                 else:
                     missing += 1
                     _report_failure(row, missing)
-                _show(row, shown)
     took = terminal.seconds(time.monotonic() - began)
     done = f"exported {terminal.count(exported, 'key')} in {took}: {missing:,} failed"
     print(done, file=sys.stderr)
@@ -122,12 +124,6 @@ def _report_failure(row: Missing, number: int) -> None:
         print(f"failed: {name}: {row.why}", file=sys.stderr)
     elif number == SHOWN_MAX + 1:
         print("failed: … and more", file=sys.stderr)
-
-
-def _show(row: Row | Missing, shown: Progress) -> None:
-    shown.file_done()
-    if isinstance(row, Row):
-        shown.bytes_done(len(row.value))
 
 
 @contextmanager

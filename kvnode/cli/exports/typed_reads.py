@@ -164,8 +164,7 @@ def _pages_of_key(
             overlap = reply[-1:]
         rows, following = page.parse(reply, max(0, expiry))
         if page.start and following is None:
-            after = own_record()
-            if before is not None and after is not None and is_replaced(before, after):
+            if before is not None and is_replaced(before, own_record() or b""):
                 raise _Changed
             # An empty last page can also mean that the key has expired, which changes no record.
             if not rows and keyspace.run_commands([("EXISTS", key)], timeout=timeout_s) == [0]:

@@ -56,10 +56,10 @@ def backup(cluster, key, change, *, times=1):
 
             async def disturbed(collection=b""):
                 nonlocal scans
-                scans += 1
+                scans += collection in (b"", key)
                 is_due = scans <= times
                 async for page in pages(collection):
-                    if is_due and any(each.collection == key for each in page):
+                    if is_due and any(key in (each.collection, each.key) for each in page):
                         is_due = False
                         await db.run_commands(change)
                     yield page
@@ -103,3 +103,9 @@ def test_other_writes_cause_no_second_read(cluster, key):
 def test_a_hash_that_is_replaced_during_every_read_is_named_in_a_warning(cluster, key, capsys):
     backup(cluster, key, [("DEL", key), *fill(key, b"new")], times=100)
     assert key.decode() in capsys.readouterr().err
+
+
+def test_a_hash_that_the_scan_passes_between_its_delete_and_its_refill_is_saved(cluster, key):
+    with cluster.client(timeout=60) as db:
+        db.run_commands([("DEL", key)])
+    assert backup(cluster, key, [("HSET", key, "f", "new")])[0] == [b"new"]

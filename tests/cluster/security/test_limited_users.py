@@ -83,3 +83,12 @@ def test_data_commands_work_within_the_rights_of_a_user(secured, tmp_path, monke
     (file := tmp_path / "large.json").write_text(json.dumps({"key": "L", "value": "v" * 50_000}))
     call("shop", "import", file, "--prefix", "cart:")
     assert call("shop", "get", "cart:L").strip() == "v" * 50_000
+
+
+def test_a_user_with_a_prefix_can_export_a_typed_key_of_several_pages(secured, monkeypatch):
+    with secured.client(keyspace="carts", timeout=60) as db:
+        db.run_commands([("SADD", "cart:set", *range(1_100))])
+        monkeypatch.setenv("KVNODE_PASSWORD", "shop")
+        output = run(secured, "export", "cart:set", "--user", "shop", "--keyspace", "carts")
+        db.delete("cart:set")
+    assert output.count('"cart:set"') == 1_100
