@@ -184,6 +184,11 @@ PAGE_KEYS, PAGE_KEYS_BUSY = 2_048, 128
 """The maximum number of keys in one page of a scan: normally, and while the node also serves other
 clients. A large page also keeps the receiving client's CPU busy for long.
 """
+PAGE_KEYS_SMALL = 128
+"""A scan of one collection with a limit of at most this many entries is not throttled.
+
+A command that reads a whole typed key begins with such a page, because most keys fit into it.
+"""
 PAGE_BYTES = 1 << 20
 """A page of a scan's results ends once it holds this many bytes."""
 PAGE_US = 500_000

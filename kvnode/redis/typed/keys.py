@@ -17,7 +17,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
+from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS, PAGE_KEYS_SMALL
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult
 from kvnode.core.messages.scans import ScanDetail
@@ -174,7 +174,7 @@ class TypedKey:
         found = self._counting(first, (yield from self.open_with(self.reads(first))))
         return found + (yield from self.get(rest)) if rest else found
 
-    def open_page(self, span: Span, limit: int = PAGE_KEYS) -> Steps[Page]:
+    def open_page(self, span: Span, limit: int = PAGE_KEYS_SMALL) -> Steps[Page]:
         """Read the header, and return the first page of a span."""
         (result,) = yield from self.open_with([self._scan(span, limit)])
         return self._page(result)
@@ -253,7 +253,7 @@ class TypedKey:
             CommandError: There are too many members for one reply, or a read failed.
         """
         limit = PAGE_KEYS if count is None else max(1, min(count, PAGE_KEYS))
-        page = first or (yield from self.page(span, limit))
+        page = first or (yield from self.page(span, min(limit, PAGE_KEYS_SMALL)))
         members: list[Member] = []
         size = 0
         while True:
@@ -263,7 +263,8 @@ class TypedKey:
             self.require_fits(len(members), size, advice)
             if not page.cursor or len(members) == count:
                 return members
-            limit = min(4 * limit, PAGE_KEYS)  # The pages are short because of deleted members.
+            if len(page.members) < PAGE_KEYS_SMALL:  # Deleted members have shortened the page.
+                limit = min(4 * limit, PAGE_KEYS)
             page = yield from self.page(span, limit, page.cursor)
 
     def count_page(self, span: Span, limit: int, cursor: bytes) -> Steps[tuple[int, bytes]]:

@@ -25,6 +25,7 @@ from kvnode.core.constants import (
     PAGE_BYTES,
     PAGE_KEYS,
     PAGE_KEYS_BUSY,
+    PAGE_KEYS_SMALL,
     PAGE_US,
     SLICE_BYTES,
     SLICE_KEYS,
@@ -45,8 +46,6 @@ from kvnode.core.requests.scan.merging import digest_of, record_row
 from kvnode.core.ring.quorums import Quorum
 from kvproto.typed_keys import type_in
 
-_SMALL = 128
-"""A scan of one collection with a limit of at most this many entries is not throttled."""
 _MARGIN_DIVISOR = 10
 """A scan page is returned with the keys found so far when only 1/`_MARGIN_DIVISOR` of the request's
 timeout is left.
@@ -245,7 +244,7 @@ class ScanPage:
         resumes there.
         """
         # A scan of a whole keyspace has no end key.
-        self.is_small = bool(request.span.end) and request.limit <= _SMALL
+        self.is_small = bool(request.span.end) and request.limit <= PAGE_KEYS_SMALL
         """Whether this page reads only a few entries of one collection, and so costs as little as a
         few gets.
         """

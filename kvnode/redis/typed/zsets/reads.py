@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvnode.core.constants import PAGE_KEYS
+from kvnode.core.constants import PAGE_KEYS, PAGE_KEYS_SMALL
 from kvnode.core.jobs.summaries.summary import Question
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps
 from kvnode.redis.state.session import Session
@@ -184,7 +184,7 @@ class IndexReader:
     def _collect(self, interval: Interval, wanted: int | None) -> Steps[list[Scored]]:
         """Return the first `wanted` members of an interval, or all of them."""
         found: dict[bytes, Scored] = {}
-        limit, cursor, size, last_tie = min(wanted or PAGE_KEYS, PAGE_KEYS), b"", 0, b""
+        limit, cursor, size, last_tie = min(wanted or PAGE_KEYS, PAGE_KEYS_SMALL), b"", 0, b""
         while interval.start < interval.end:
             entries, cursor = yield from self.key.page(interval.span, limit, cursor)
             if entries:
