@@ -7,6 +7,7 @@ import pytest
 
 import kvclient
 from kvclient.testing import Cluster
+from kvnode.cli.backup import replaced_keys
 from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.segments import is_member
 from kvnode.core.constants import PAGE_BYTES
@@ -105,7 +106,10 @@ def test_a_hash_that_is_replaced_during_every_read_is_named_in_a_warning(cluster
     assert key.decode() in capsys.readouterr().err
 
 
-def test_a_hash_that_the_scan_passes_between_its_delete_and_its_refill_is_saved(cluster, key):
+def test_a_hash_that_the_scan_passes_between_its_delete_and_its_refill_is_saved(
+    cluster, key, monkeypatch
+):
+    monkeypatch.setattr(replaced_keys, "_RECENT_S", 3_600)
     with cluster.client(timeout=60) as db:
         db.run_commands([("DEL", key)])
     assert backup(cluster, key, [("HSET", key, "f", "new")])[0] == [b"new"]
