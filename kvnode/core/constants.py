@@ -176,7 +176,7 @@ SLICES_AT_ONCE = 64
 PAGES_MAX = 64
 """The most scan pages that a node coordinates at once."""
 PAGES_QUEUED_MAX = 4_096
-"""The most further pages that wait for their turn. Beyond that, clients must retry.
+"""The maximum number of scan pages that wait to start. Beyond that, clients must retry.
 
 Each HGETALL in a pipeline is a page, so a single connection can request more than `PAGES_MAX`.
 """

@@ -53,7 +53,10 @@ def show(folder: BackupFolder, keyspaces: Sequence[str], *, as_json: bool) -> in
 def warn_if_incomplete(snapshot: Snapshot) -> None:
     """Print a warning if a snapshot may lack acknowledged writes."""
     if snapshot.may_lack_writes:
-        why = "because it was taken before the replicas had caught up, or during a flush"
+        why = (
+            "because it was taken before the replicas had caught up, during a flush, "
+            "or while a typed key was being replaced"
+        )
         print(f"kvnode: warning: {snapshot.name} may lack writes, {why}", file=sys.stderr)
 
 

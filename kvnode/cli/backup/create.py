@@ -148,7 +148,7 @@ async def _read_cluster(
             ended=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
             keyspaces=tuple(spaces),
             conflicts=tuple(writer.conflicts(lost)),
-            may_lack_writes=may_lack_writes,
+            may_lack_writes=may_lack_writes or writer.has_unstable_keys,
         )
         return snapshot, None if named else await users.read(client)
 
@@ -168,7 +168,7 @@ async def save_keyspace(
     while True:
         generation = await stored.generation()
         try:
-            space = await writer.keyspace(settings, with_all_parts(stored))
+            space = await writer.keyspace(settings, with_all_parts(stored, writer.on_unstable))
             # After a drop or a flush, the nodes may have erased keys before the last page was read.
             if await stored.settings() is None or await stored.generation() != generation:
                 raise kvclient.UnknownKeyspace("it was dropped or flushed while it was being read")
@@ -213,6 +213,16 @@ class BackupWriter:
         self._shown = shown
         self.has_typed_keys = False
         """Whether a header or a member of a typed key has been saved."""
+        self.has_unstable_keys = False
+
+    def on_unstable(self, key: bytes) -> None:
+        """Warn of a typed key that could not be read whole, and mark the backup as incomplete."""
+        self.has_unstable_keys = True
+        print(
+            f"warning: {terminal.brief(key)} was being replaced each time that it was read, "
+            "so the backup may lack it, or hold parts of its old and new contents",
+            file=sys.stderr,
+        )
 
     async def keyspace(
         self, settings: kvclient.KeyspaceSettings, every: AsyncIterator[SavedRecord]

@@ -14,7 +14,7 @@ import itertools
 import math
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from typing import Protocol
 
@@ -34,11 +34,13 @@ class Source(RecordSource, Protocol):
         """Return the value that is stored under a key."""
 
 
-async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
+async def with_all_parts(
+    source: Source, on_unstable: Callable[[bytes], None]
+) -> AsyncIterator[SavedRecord]:
     """Yield the records of a keyspace, and then any chunks of large values that the scan missed."""
     manifests: list[tuple[bytes, SavedVersion, Manifest]] = []
     parts: dict[bytes, SavedVersion] = {}
-    async with aclosing(without_deleted_members(unmixed_records(source))) as records:
+    async with aclosing(without_deleted_members(unmixed_records(source, on_unstable))) as records:
         async for record in records:
             yield record
             if record.collection or is_saved_header(record.versions):

@@ -1,9 +1,9 @@
 """Reads a typed key again if it was deleted or replaced while a backup was reading its members.
 
 The scan returns a key's header before its members, and a delete changes only the header. Without a
-second look at the header, the backup would hold the deleted members together with their successors.
+second read of the header, the backup would hold the deleted members together with their successors.
 
-That look costs a request, so it is spent on the keys that take long to read: those that reach the
+That read costs a request, so it is made only for keys that take long to read: those that reach the
 end of a page, and the large ones. Their records wait in a spool until then.
 
 A scan takes no latches, so it can also pass a key after a transaction or RENAME has deleted it, and
@@ -13,15 +13,13 @@ again once its commands have ended.
 
 from __future__ import annotations
 
-import sys
 import time
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from itertools import groupby
 from typing import NamedTuple, Protocol
 
 from kvclient._calls.raw_keyspace import SavedRecord
-from kvnode.cli import terminal
 from kvnode.cli.backup.typed_keys import header_of
 from kvnode.cli.data.spool import Spool
 from kvnode.core.constants import SLICE_BUSY
@@ -53,8 +51,13 @@ class _HeldKey(NamedTuple):
     is_just_deleted: bool
 
 
-async def unmixed_records(source: RecordSource) -> AsyncGenerator[SavedRecord, None]:
-    """Yield the records of a keyspace in scan order."""
+async def unmixed_records(
+    source: RecordSource, on_unstable: Callable[[bytes], None]
+) -> AsyncGenerator[SavedRecord, None]:
+    """Yield the records of a keyspace in scan order.
+
+    `on_unstable` receives each key that was being replaced during every attempt to read it.
+    """
     held: _HeldKey | None = None
     with Spool[SavedRecord]() as spool:
         async with aclosing(source.saved_pages()) as pages:
@@ -62,7 +65,7 @@ async def unmixed_records(source: RecordSource) -> AsyncGenerator[SavedRecord, N
                 recent_ms = 1_000 * (time.time() - _RECENT_S)
                 for run in _runs(page):
                     if held is not None and run[0].collection != held.own.key:
-                        for record in await _verified(source, held, spool):
+                        for record in await _verified(source, held, spool, on_unstable):
                             yield record
                         spool.clear()
                         held = None
@@ -75,7 +78,7 @@ async def unmixed_records(source: RecordSource) -> AsyncGenerator[SavedRecord, N
                     else:
                         spool.add(run)
         if held is not None:
-            for record in await _verified(source, held, spool):
+            for record in await _verified(source, held, spool, on_unstable):
                 yield record
 
 
@@ -93,7 +96,7 @@ def _runs(page: list[SavedRecord]) -> Iterator[list[SavedRecord]]:
 
 
 def _to_hold(own: SavedRecord, recent_ms: float, *, is_slow: bool) -> _HeldKey | None:
-    """Return a key with a header if it needs a second look."""
+    """Return the key if its header must be read again, or None if it can be saved at once."""
     header = header_of(own.versions)
     if _is_string(own.versions):
         return None
@@ -107,7 +110,10 @@ def _is_string(record: bytes) -> bool:
 
 
 async def _verified(
-    source: RecordSource, held: _HeldKey, spool: Spool[SavedRecord]
+    source: RecordSource,
+    held: _HeldKey,
+    spool: Spool[SavedRecord],
+    on_unstable: Callable[[bytes], None],
 ) -> Spool[SavedRecord]:
     """Return the spool of a key's records, which is filled again if they may not fit together."""
     own, key = held.own, held.own.key
@@ -126,9 +132,5 @@ async def _verified(
         after = await source.own_record(key) or b""
         if has_waited and not is_replaced(before, after):
             return spool
-    print(
-        f"warning: {terminal.brief(key)} was being replaced each time that it was read, "
-        "so the backup may lack it, or hold parts of its old and new contents",
-        file=sys.stderr,
-    )
+    on_unstable(key)
     return spool

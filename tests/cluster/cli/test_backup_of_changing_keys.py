@@ -8,8 +8,10 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from kvnode.cli.backup import replaced_keys
+from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.segments import is_member
+from kvnode.cli.main import main
 from kvnode.core.constants import PAGE_BYTES
 from kvnode.core.versions.saved import saved_contents
 from tests.support.scale import scaled
@@ -41,7 +43,7 @@ def fill(key, word):
     return [("HSET", key, number, value) for number in range(FIELDS)]
 
 
-def backup(cluster, key, change, *, times=1):
+def backup(cluster, key, change, *, times=1, on_unstable=pytest.fail):
     """Return the values that a backup has for a key and its members, and the number of its scans.
 
     The commands `change` follow the key's first page in each of the first `times` scans.
@@ -66,7 +68,7 @@ def backup(cluster, key, change, *, times=1):
                     yield page
 
             stored.saved_pages = disturbed
-            return [each async for each in with_all_parts(stored)]
+            return [each async for each in with_all_parts(stored, on_unstable)]
 
     values = [
         version.value.strip()
@@ -101,9 +103,18 @@ def test_other_writes_cause_no_second_read(cluster, key):
     assert (values.count(b"old"), scans) == (FIELDS, 1)
 
 
-def test_a_hash_that_is_replaced_during_every_read_is_named_in_a_warning(cluster, key, capsys):
-    backup(cluster, key, [("DEL", key), *fill(key, b"new")], times=100)
+def test_a_hash_that_is_replaced_during_every_read_is_reported(cluster, key):
+    unstable = []
+    backup(cluster, key, [("DEL", key), *fill(key, b"new")], times=100, on_unstable=unstable.append)
+    assert unstable == [key]
+
+
+def test_a_backup_with_such_a_hash_warns_and_is_marked(cluster, key, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(replaced_keys, "is_replaced", lambda before, after: True)
+    assert main(["backup", str(tmp_path), "--seeds", cluster.seeds, "--timeout", "60"]) == 0
     assert key.decode() in capsys.readouterr().err
+    folder = BackupFolder(tmp_path)
+    assert folder.load(*folder.names()).may_lack_writes
 
 
 def test_a_hash_that_the_scan_passes_between_its_delete_and_its_refill_is_saved(
