@@ -81,7 +81,7 @@ from kvclient.results import (
 )
 from kvproto.tls import TLS
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "TLS",

@@ -103,6 +103,9 @@ class FeatureLevel(IntEnum):
     EXPULSION = V0_5
     """Exchanges no data with an expelled member (kvnode.core.jobs.rebalance.expulsion)."""
 
+    V0_6 = 6
+    """Release 0.6.0."""
+
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
 

@@ -39,6 +39,7 @@ RELEASES = {
         Release("0.2.0", "73af1737", "0.1.0", _SECOND_KINDS),
         Release("0.3.0", "614f81c6", "0.3.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
         Release("0.4.0", "bdb11db7", "0.4.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
+        Release("0.5.0", "f36206de", "0.5.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
     )
 }
 
