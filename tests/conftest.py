@@ -12,13 +12,15 @@ import random
 import re
 import signal
 from collections import Counter
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from kvproto import resolver
 from tests.support import needs, seeds
+from tests.support.fakes.resolver import FakeResolver
 
 _SLOW_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.slow\b", re.MULTILINE)
 
@@ -175,3 +177,17 @@ def seed(request: pytest.FixtureRequest) -> int:
 def rng(seed: int) -> random.Random:
     """Return a random number generator with this test's seed."""
     return random.Random(seed)
+
+
+@pytest.fixture(autouse=True)
+def _forget_host_names() -> None:
+    """Keep the answers of one test's resolver from reaching the next test."""
+    resolver.forget_all()
+
+
+@pytest.fixture
+def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeResolver]:
+    """Replace the system's resolver in this process."""
+    monkeypatch.setattr("socket.getaddrinfo", fake := FakeResolver())
+    yield fake
+    fake.release()

@@ -38,6 +38,12 @@ def read_address(text: str, port_max: int = PORT_MAX) -> str:
     return f"{host}:{port}"
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host of `host:port`, without any brackets, and the port."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
 def _unbracketed(host: str, address: str) -> str:
     if _is_ipv6(host):
         return f'an IPv6 address is written in brackets: "[{host}]:{address[len(host) + 1 :]}"'

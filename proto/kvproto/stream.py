@@ -18,18 +18,20 @@ import os
 import socket
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from fcntl import ioctl
 from functools import partial
-from ipaddress import ip_address
 from termios import TIOCOUTQ
 from typing import cast
 
 from kvproto import frames
+from kvproto.address import split_address
+from kvproto.connection_race import connect_first
 from kvproto.http2 import Connection
 from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.resolver import LOOKUP_S, resolve
 from kvproto.status import Code, Status, StreamEnded, Unanswered
 from kvproto.tls import TLS
 from kvproto.tls_transport import TlsTransport
@@ -40,8 +42,6 @@ _MESSAGE_BYTES = 64
 """The memory overhead in bytes that is counted for each buffered message."""
 _UNSENT_BYTES_MAX = 2 * MESSAGE_BYTES_MAX
 """The limit on unsent bytes. Only a peer that keeps sending but never reads can exceed it."""
-_NEXT_S = 0.25
-"""How long to wait for one IP address of a host before also trying the next."""
 
 
 class Stream(asyncio.Protocol):
@@ -489,24 +489,27 @@ async def dial(
     within_ms: int = 0,
     tls: TLS | None = None,
     cluster_id: bytes = b"",
+    hosts: Sequence[str] = (),
 ) -> ClientEnd:
     """Connect to a server, and open a stream to one of its methods.
 
     Args:
         address: The server, as `host:port`.
         path: The path of the gRPC method.
-        timeout_s: The timeout for connecting.
+        timeout_s: The timeout for connecting. It starts once the host name has been resolved.
         quiet_s: As for `Stream`.
         is_single: As for `Stream`.
         within_ms: The call's timeout, which is sent to the server; 0 for none.
         tls: The credentials and trusted authority; None for plaintext.
         cluster_id: The cluster that a unary call is meant for; empty for any.
+        hosts: The server's IP addresses, if the caller has resolved its name already.
 
     Raises:
-        StreamEnded: No HTTP/2 server responded within `timeout_s`, or the TLS handshake failed.
+        StreamEnded: The name could not be resolved, no HTTP/2 server responded within `timeout_s`,
+            or the TLS handshake failed.
     """
-    name, _, port = address.rpartition(":")
-    name = name.strip("[]")
+    hosts = hosts or await _hosts_of(address, LOOKUP_S)
+    name, port = split_address(address)
 
     async def reach(host: str) -> ClientEnd:
         stream = ClientEnd(
@@ -522,7 +525,7 @@ async def dial(
         if tls is not None:
             protocol = TlsTransport(stream, tls.context(), host=tls.host or name)
         try:
-            await asyncio.get_running_loop().create_connection(lambda: protocol, host, int(port))
+            await asyncio.get_running_loop().create_connection(lambda: protocol, host, port)
         except BaseException:
             # If cancelled just as it connects, uvloop closes the socket without a callback.
             stream.connection_lost(None)
@@ -535,49 +538,17 @@ async def dial(
         return stream
 
     try:
-        async with asyncio.timeout(timeout_s):
-            return await _first(await _hosts(name), reach)
-    except (OSError, ValueError, TimeoutError) as error:  # ValueError: a malformed host name
+        return await connect_first(hosts, reach, ClientEnd.cancel, timeout_s=timeout_s)
+    except (OSError, ValueError) as error:  # ValueError: unusable TLS credentials
         raise StreamEnded(*_unreached(error)) from error
 
 
-async def _hosts(name: str) -> list[str]:
-    """Resolve a host name or IP address to its addresses. May raise OSError or UnicodeError."""
-    with suppress(ValueError):
-        ip_address(name)
-        return [name]
-    loop = asyncio.get_running_loop()
+async def _hosts_of(address: str, timeout_s: float) -> Sequence[str]:
+    """Return the IP addresses of `host:port`, or raise StreamEnded."""
     try:
-        found = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except RuntimeError:  # the interpreter is shutting down, so no resolver thread can be used
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    return list(dict.fromkeys(str(place[0]) for *_, place in found))
-
-
-async def _first(hosts: list[str], reach: Callable[[str], Awaitable[ClientEnd]]) -> ClientEnd:
-    """Return a stream to the first address that responds, or raise the last address's error."""
-    if len(hosts) == 1:
-        return await reach(hosts[0])
-    left, tried = deque(hosts), list[asyncio.Future[ClientEnd]]()
-    found = None
-    try:
-        while found is None:
-            if left:
-                tried.append(asyncio.ensure_future(reach(left.popleft())))
-            running = [task for task in tried if not task.done()]
-            if not running:
-                return tried[-1].result()
-            done, _ = await asyncio.wait(
-                running, timeout=_NEXT_S if left else None, return_when=asyncio.FIRST_COMPLETED
-            )
-            found = next((task.result() for task in done if task.exception() is None), None)
-        return found
-    finally:
-        for task in tried:
-            task.cancel()
-        for stream in await asyncio.gather(*tried, return_exceptions=True):
-            if isinstance(stream, ClientEnd) and stream is not found:
-                stream.cancel()
+        return await resolve(split_address(address)[0], timeout_s=timeout_s)
+    except (OSError, ValueError) as error:  # ValueError: a malformed address
+        raise StreamEnded(*_unreached(error)) from error
 
 
 def _unreached(error: Exception) -> Status:
@@ -594,13 +565,22 @@ async def call_unary(
     timeout_s: float,
     tls: TLS | None = None,
     cluster_id: bytes = b"",
+    includes_lookup: bool = False,
 ) -> bytes:
     """Make a unary call, and return the response.
+
+    The timeout starts once the host name has been resolved, so that a slow resolver does not make a
+    node look dead. A caller that has a deadline to keep sets `includes_lookup`.
 
     Raises:
         Unanswered: The server may have received the request, but returned no status.
         StreamEnded: The call failed in any other way, including a timeout while connecting.
     """
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    hosts = await _hosts_of(address, timeout_s if includes_lookup else LOOKUP_S)
+    if includes_lookup:
+        timeout_s -= loop.time() - began
     stream = None
     try:
         async with asyncio.timeout(timeout_s):
@@ -615,6 +595,7 @@ async def call_unary(
                 within_ms=max(1, int(1000 * timeout_s)),
                 tls=tls,
                 cluster_id=cluster_id,
+                hosts=hosts,
             )
             try:
                 await stream.write(request)

@@ -249,9 +249,7 @@ class UnaryCaller:
     ) -> T:
         """Call a method on one node and return its response, or raise StreamEnded."""
         path, data = f"/kvnode.v1.{service}/{method}", request.SerializeToString()
-        data = await call_unary(
-            address, path, data, timeout_s=timeout_s, tls=self.tls, cluster_id=self.cluster_id
-        )
+        data = await self._send(address, path, data, timeout_s)
         response: T = answer.FromString(data)  # type: ignore[attr-defined]
         return response
 
@@ -272,9 +270,17 @@ class UnaryCaller:
 
     async def fetch(self, address: str, method: str, *, timeout_s: float) -> bytes:
         """Call a method with an empty request, and return the encoded response."""
-        path = f"/kvnode.v1.Cluster/{method}"
+        return await self._send(address, f"/kvnode.v1.Cluster/{method}", b"", timeout_s)
+
+    async def _send(self, address: str, path: str, data: bytes, timeout_s: float) -> bytes:
         return await call_unary(
-            address, path, b"", timeout_s=timeout_s, tls=self.tls, cluster_id=self.cluster_id
+            address,
+            path,
+            data,
+            timeout_s=timeout_s,
+            tls=self.tls,
+            cluster_id=self.cluster_id,
+            includes_lookup=True,
         )
 
     async def statuses(self, addresses: Sequence[str], timeout_s: float) -> dict[str, pb.Status]:

@@ -418,10 +418,9 @@ def test_malformed_host_name_fails_to_connect(run: Callable[[Act], None], name: 
 
 @pytest.mark.parametrize("is_silent", [True, False])
 def test_dial_succeeds_if_one_address_of_a_host_responds(
-    run: Callable[[Act], None], monkeypatch: pytest.MonkeyPatch, is_silent: bool
+    run: Callable[[Act], None], dns, is_silent: bool
 ) -> None:
-    async def hosts(_: str) -> list[str]:
-        return ["127.0.0.2", "127.0.0.1"]
+    dns.hosts["nodes.test"] = ["127.0.0.2", "127.0.0.1"]
 
     async def act() -> None:
         async with served(echo) as (address, _):
@@ -433,29 +432,30 @@ def test_dial_succeeds_if_one_address_of_a_host_responds(
             client.cancel()
             silent.close()
 
-    monkeypatch.setattr(stream, "_hosts", hosts)
     run(act)
 
 
-def test_dial_fails_if_no_address_of_a_host_responds(
-    run: Callable[[Act], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def hosts(_: str) -> list[str]:
-        return ["127.0.0.2", "127.0.0.1"]
+def test_dial_fails_if_no_address_of_a_host_responds(run: Callable[[Act], None], dns) -> None:
+    dns.hosts["nodes.test"] = ["127.0.0.2", "127.0.0.1"]
 
     async def act() -> None:
         with pytest.raises(StreamEnded, match="cannot connect") as caught:
             await call(f"nodes.test:{free_base(1)}")
         assert caught.value.status.code == Code.UNAVAILABLE
 
-    monkeypatch.setattr(stream, "_hosts", hosts)
     run(act)
 
 
-def test_dial_resolves_a_host_name(run: Callable[[Act], None]) -> None:
+def test_the_timeout_of_dial_starts_after_the_lookup(run: Callable[[Act], None], dns) -> None:
+    dns.hosts["slow.test"], dns.delay_s = ["127.0.0.1"], 0.6
+
     async def act() -> None:
-        assert "127.0.0.1" in await stream._hosts("localhost")
-        assert await stream._hosts("::1") == ["::1"]
+        async with served(echo) as (address, _):
+            named = address.replace("127.0.0.1", "slow.test")
+            client = await dial(named, "/test/Echo", timeout_s=0.5, quiet_s=QUIET_S)
+            await client.write(b"one")
+            assert await client.read() == b"one"
+            client.cancel()
 
     run(act)
 
