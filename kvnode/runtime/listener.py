@@ -24,7 +24,7 @@ import logging
 import resource
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast
 
 from kvnode.core.settings import Limits
@@ -36,6 +36,7 @@ from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.rejections import TOO_MANY_CLIENTS, plaintext_error
 from kvnode.runtime.relay import Relay
 from kvnode.runtime.sockets import host_of, listen
+from kvnode.storage.tuning import Tuning
 from kvproto import frames
 from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ServerEnd
@@ -57,7 +58,7 @@ _PARSED_COST = 8
 _BACKLOG = 1_024
 """Connections that may wait to be accepted."""
 _SPARE_FILES = 320
-"""File descriptors reserved for the store, which keeps up to 256 open, and for logs."""
+"""File descriptors reserved for logs and for the store's first 256 files (`_store_growth`)."""
 _OWN_FILES = 128
 """Further file descriptors reserved for single-stream connections, such as those between nodes.
 
@@ -229,9 +230,9 @@ class Listener:
         most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Estimate the descriptors in use. A new descriptor is the lowest free one, so all below it
         # were in use. The listener's own count also covers later connections and the loopback
-        # sockets that relayed connections have yet to open.
+        # sockets that relayed connections have yet to open. The store's share is added to it.
         newest = transport.get_extra_info("socket").fileno()
-        taken = max(newest, sum(self._open.values()))
+        taken = max(newest, sum(self._open.values()) + _store_growth(most))
         if most == resource.RLIM_INFINITY or taken < most - min(spare, most // 2):
             return False
         evict, reason = self.unauthenticated.evict_oldest, "the node is short of open files"
@@ -565,6 +566,17 @@ class _WaitingStream(asyncio.Protocol):
         if not self._transport.is_closing():
             self._listener.note_refusal(self._transport, reason)
         self._transport.abort()
+
+
+@cache
+def _store_growth(file_limit: int) -> int:
+    """Return how many descriptors to reserve beyond `_SPARE_FILES` under a limit on open files.
+
+    A higher limit lets the store open more files. An eighth is added for the descriptors that the
+    listener does not count, such as those of outgoing links and of the HTTP port.
+    """
+    growth = Tuning().for_file_limit(file_limit).open_files - Tuning().open_files
+    return growth + growth // 8
 
 
 def connection_of(transport: asyncio.Transport, ticket: Ticket) -> CallerConnection:

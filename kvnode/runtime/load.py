@@ -53,10 +53,3 @@ def memory_bytes() -> int:
         return pages * os.sysconf("SC_PAGESIZE")
     most = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return most if sys.platform == "darwin" else 1_024 * most
-
-
-def free_memory_bytes(meminfo: Path = Path("/proc/meminfo")) -> int:
-    """Return the machine's available memory, or 0 if it is unknown."""
-    with suppress(OSError, ValueError, IndexError):
-        return 1_024 * int(meminfo.read_text().partition("MemAvailable:")[2].split()[0])
-    return 0

@@ -15,6 +15,7 @@ from fcntl import ioctl
 from pathlib import Path
 from termios import FIONREAD
 from typing import Any, cast
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -214,6 +215,21 @@ async def test_relayed_connections_leave_file_descriptors_for_single_streams(
         stream = await house.dial()
         await stream.write(b"one")
         assert await stream.read() == b"one"
+
+
+@pytest.mark.parametrize(("limit", "store"), [(1_024, 256), (8_192, 2_048), (65_536, 16_384)])
+async def test_connections_leave_the_store_all_the_files_that_it_may_open(
+    monkeypatch: pytest.MonkeyPatch, limit: int, store: int
+) -> None:
+    async with House() as house:
+        monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
+        house.listener.enter(Mock(), files=limit // 2)
+        stream = await house.dial()
+        await stream.write(b"one")
+        assert await stream.read() == b"one"
+        house.listener.enter(Mock(), files=limit // 2 - store)
+        with pytest.raises(StreamEnded):
+            await house.dial()
 
 
 def highest_file() -> int:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes, waited_seconds
+from kvnode.runtime.load import busy_seconds, memory_bytes, waited_seconds
 
 
 def test_busy_time_includes_time_waiting_for_a_cpu(tmp_path):
@@ -56,10 +56,3 @@ def test_memory_usage_falls_when_the_process_frees_memory():
         before = memory_bytes()
     # Growth would be unreliable to test, because the kernel may page out idle memory meanwhile.
     assert 1 << 20 < memory_bytes() <= before - size // 2
-
-
-def test_free_memory_is_read_from_meminfo(tmp_path):
-    reported = tmp_path / "meminfo"
-    reported.write_text("MemTotal: 900 kB\nMemFree: 1 kB\nMemAvailable:  512 kB\n")
-    assert free_memory_bytes(reported) == 512 * 1_024
-    assert free_memory_bytes(tmp_path / "none") == 0

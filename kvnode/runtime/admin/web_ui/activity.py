@@ -19,7 +19,8 @@ from kvnode.core.messages.events import Instant
 from kvnode.runtime.admin.web_ui.timeline import HOUR_STEP_S, Timeline
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
-from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes
+from kvnode.runtime.free_memory import free_memory_bytes
+from kvnode.runtime.load import busy_seconds, memory_bytes
 from kvproto import kv_pb2, page_pb2
 
 _SPAN = 10

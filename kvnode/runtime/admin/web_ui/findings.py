@@ -275,8 +275,8 @@ def _low_resources(cluster: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(Urgency.SOON, what, todo)
         free = work.free_memory_bytes
         if free and free < _MEMORY * (free + work.memory_bytes):
-            what = f"The machine of {name} has only {size(free)} of free memory"
-            todo = "The operating system may kill the node. Check what else uses memory there."
+            what = f"The machine or container of {name} has only {size(free)} of free memory"
+            todo = "The kernel may kill the node. Check its memory limit, and what else runs there."
             yield Finding(Urgency.SOON, what, todo)
 
 

@@ -173,7 +173,7 @@ def test_nodes_that_reject_requests_or_lack_disk_or_memory_are_reported():
     assert found == [
         (SOON, "n1 is rejecting requests: its clock is off"),
         (SOON, "n2 has only 10.0 MB of free storage"),
-        (SOON, "The machine of n3 has only 1.0 MB of free memory"),
+        (SOON, "The machine or container of n3 has only 1.0 MB of free memory"),
     ]
 
 
