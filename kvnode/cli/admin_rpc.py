@@ -8,7 +8,7 @@ failures that these commands are meant to show.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol, TypeVar
 
 from kvnode.cli.errors import CommandError
@@ -20,6 +20,8 @@ from kvproto.stream import call_unary
 from kvproto.tls import TLS, usual
 
 TIMEOUT_S = 1.0
+_OTHER_NAMES_S = 2.0
+"""How long the other nodes' lookups are awaited if one response is enough, and has arrived."""
 
 TIMED_OUT = "timed out"
 """The result of a call to a node that may have accepted the connection, but did not respond in
@@ -46,6 +48,7 @@ def call_all(
     tls: TLS | None = None,
     cluster_id: bytes = b"",
     skips_down: bool = False,
+    needs_one: bool = False,
 ) -> dict[str, _Answer | str]:
     """Call a method of /kvnode.v1.Cluster on all addresses concurrently.
 
@@ -54,10 +57,11 @@ def call_all(
         method: The method's name.
         request: The request message.
         parse: Decodes a response.
-        timeout_s: How long to wait for each node.
+        timeout_s: How long to wait for each node, once its name has been resolved.
         tls: The credentials to present. Defaults to those in the environment.
         cluster_id: If given, a node of another cluster counts as REFUSED.
         skips_down: Do not wait for a node that is down for the others. It counts as TIMED_OUT.
+        needs_one: Once a node has responded, wait only briefly for the names of the others.
 
     Returns:
         For each address, the response, or else TIMED_OUT, REFUSED or the error's text.
@@ -96,16 +100,35 @@ def call_all(
 
     async def call_each() -> dict[str, _Answer | str]:
         calls = {each: asyncio.create_task(call_one(each)) for each in dict.fromkeys(addresses)}
+        if needs_one:
+            _limit_after_first_response(calls.values(), _OTHER_NAMES_S + timeout_s)
         if skips_down:
             await wait_unless_down(calls, fetch)
         else:
-            await asyncio.gather(*calls.values())
+            await asyncio.gather(*calls.values(), return_exceptions=True)
         return {at: TIMED_OUT if call.cancelled() else call.result() for at, call in calls.items()}
 
     answers = asyncio.run(call_each())
     if rejections and all(isinstance(answer, str) for answer in answers.values()):
         raise CommandError(rejections[0])
     return answers
+
+
+def _limit_after_first_response(
+    calls: Collection[asyncio.Task[_Answer | str]], wait_s: float
+) -> None:
+    """Have the calls cancelled that still run `wait_s` after one of them has succeeded."""
+
+    def cancel_all() -> None:
+        for call in calls:
+            call.cancel()
+
+    def on_done(call: asyncio.Task[_Answer | str]) -> None:
+        if not (call.cancelled() or call.exception() or isinstance(call.result(), str)):
+            call.get_loop().call_later(wait_s, cancel_all)
+
+    for call in calls:
+        call.add_done_callback(on_done)
 
 
 def statuses(
@@ -127,7 +150,9 @@ def limits(addresses: Iterable[str], *, tls: TLS | None = None) -> list[Limits]:
 def topology(addresses: Iterable[str], *, tls: TLS | None = None) -> kv_pb2.Topology | None:
     """Return the newest topology that any of the nodes knows."""
     request, parse = kv_pb2.GetTopologyRequest(), kv_pb2.Topology.FromString
-    answers = call_all(addresses, "GetTopology", request, parse, tls=tls, skips_down=True)
+    answers = call_all(
+        addresses, "GetTopology", request, parse, tls=tls, skips_down=True, needs_one=True
+    )
     known = [answer for answer in answers.values() if isinstance(answer, kv_pb2.Topology)]
     return max(known, key=lambda answer: answer.epoch, default=None)
 

@@ -41,6 +41,7 @@ from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.settings.config import ClusterConfig, parse
 from kvnode.runtime.settings.toml import ConfigError, ServeError, address_fault, is_loopback
+from kvnode.runtime.sockets import wait_for_own_name
 from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
 
@@ -118,6 +119,7 @@ def _run(options: ServeOptions) -> int:
         shape_output(options.log)
         SIGNALS.reopen = file.reopenIfNeeded
         _warn(options, config, listen)
+        wait_for_own_name(listen)
         return _serve(options, config, cluster_key, folder, listen, gate, text)
     finally:
         folder.close()

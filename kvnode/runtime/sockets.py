@@ -8,10 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import select
 import socket
+import sys
+import time
 from contextlib import suppress
+from ipaddress import ip_address
+
+from kvproto.address import split_address
+from kvproto.resolver import is_ip_address, resolve_blocking
+
+log = logging.getLogger(__name__)
 
 KEEPALIVE_IDLE_S = 60
 """The kernel probes a connection that has been silent for this long."""
@@ -24,6 +33,59 @@ _KEEPALIVE_OPTIONS = {
 _PEER_CLOSED = getattr(select, "POLLRDHUP", select.POLLHUP)
 _ABSENT = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The errors for an address, or an address family, that this machine does not have."""
+_OWN_NAME_S = 60.0
+"""How long a starting node waits for its name. DNS caches commonly keep an answer for 30 s."""
+_OWN_NAME_POLL_S = 0.25
+
+_own_addresses: dict[str, list[str]] = {}
+"""The results of `wait_for_own_name`, so that all ports are bound alike, with no further lookup."""
+
+
+def wait_for_own_name(address: str, *, timeout_s: float = _OWN_NAME_S) -> None:
+    """Block until the host of `host:port` resolves to an address of this machine.
+
+    A node may start before its name is registered, or while caches still have its former address.
+    After `timeout_s` this returns anyway, and `listen` reports the error.
+    """
+    host, port = split_address(address)
+    if is_ip_address(host):
+        return
+    deadline, logged = time.monotonic() + timeout_s, ""
+    while (left_s := deadline - time.monotonic()) > 0:
+        try:
+            _own_addresses[host] = found = _local_addresses(host, left_s)
+        except OSError as error:
+            if str(error) != logged:
+                log.warning("waiting_for_own_name why=%s", logged := str(error))
+            time.sleep(min(left_s, _OWN_NAME_POLL_S))
+            continue
+        if host.lower() != "localhost" and all(ip_address(each).is_loopback for each in found):
+            advice = f"correct the hosts file, or pass --listen 0.0.0.0:{port}"
+            text = "config %s resolves to %s, which other machines cannot reach: %s"
+            log.warning(text, host, found[0], advice)
+        return
+
+
+def _local_addresses(host: str, timeout_s: float) -> list[str]:
+    """Return the addresses of a name that this machine has, or raise OSError if there are none."""
+    found, local = resolve_blocking(host, timeout_s=timeout_s), []
+    for each in found:
+        with suppress(OSError), _bind(each, 0, backlog=0):
+            local.append(each)
+    if not local:
+        raise OSError(f"{host} resolves to {', '.join(sorted(found))}, which is not this machine")
+    return local
+
+
+def _bind(ip: str, port: int, *, backlog: int) -> socket.socket:
+    if ":" not in ip:
+        return socket.create_server((ip, port), backlog=backlog)
+    ip, _, scope = ip.partition("%")
+    interface = socket.if_nametoindex(scope) if scope and not scope.isdigit() else int(scope or 0)
+    is_both = ip == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server(
+        (ip, port, 0, interface), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=is_both
+    )
 
 
 def listen(address: str, *, backlog: int) -> list[socket.socket]:
@@ -36,19 +98,13 @@ def listen(address: str, *, backlog: int) -> list[socket.socket]:
     Raises:
         OSError: The address cannot be bound.
     """
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
+    host, port = split_address(address)
     opened: list[socket.socket] = []
     absent = errno.EADDRNOTAVAIL
     try:
-        for family, *_, place in socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM):
-            is_both = host == "::" and socket.has_dualstack_ipv6()
+        for ip in _own_addresses.get(host) or resolve_blocking(host):
             try:
-                opened.append(
-                    socket.create_server(
-                        place, family=family, backlog=backlog, dualstack_ipv6=is_both
-                    )
-                )
+                opened.append(_bind(ip, port, backlog=backlog))
             except OSError as exc:
                 if exc.errno not in _ABSENT:
                     raise OSError(exc.errno, os.strerror(exc.errno or 0)) from exc
@@ -77,24 +133,31 @@ def has_sent_eof(transport: asyncio.Transport) -> bool:
     """Return whether the other end has ended its output, even if the node has not read that far.
 
     A reset alone does not count. Linux reports a reset that follows the end as EPIPE instead.
+    macOS reports both alike, so there every reset counts.
     """
-    if not _has_event(transport, _PEER_CLOSED):
+    if transport.is_closing() or (own := transport.get_extra_info("socket")) is None:
         return False
-    error: int = transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-    return error != errno.ECONNRESET
+    poller = select.poll()
+    poller.register(own.fileno(), _PEER_CLOSED)
+    if not any(events & _PEER_CLOSED for _, events in poller.poll(0)):
+        return False
+    error: int = own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    return error != errno.ECONNRESET or sys.platform == "darwin"
 
 
 def has_failed(transport: asyncio.Transport) -> bool:
     """Return whether the other end has reset a connection, or the kernel has given up on it."""
-    return _has_event(transport, select.POLLHUP)
-
-
-def _has_event(transport: asyncio.Transport, event: int) -> bool:
     if transport.is_closing() or (own := transport.get_extra_info("socket")) is None:
         return False
-    poller = select.poll()
-    poller.register(own.fileno(), event)
-    return any(events & event for _, events in poller.poll(0))
+    # uvloop's socket object would answer from its cache.
+    same = socket.socket(own.family, own.type, own.proto, own.fileno())
+    try:
+        same.getpeername()  # POLLHUP would not do, because macOS also sets it after a half-close.
+    except OSError:
+        return True
+    finally:
+        same.detach()
+    return False
 
 
 def host_of(transport: asyncio.Transport) -> str:

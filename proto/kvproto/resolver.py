@@ -48,6 +48,10 @@ class Unresolved(OSError):
         self.strerror = message
 
 
+class LookupTimedOut(Unresolved):
+    """The resolver has not answered yet."""
+
+
 class _Name:
     """The running lookups of one host name, and the latest result."""
 
@@ -55,7 +59,7 @@ class _Name:
         self._host = host
         self._lock = threading.Lock()
         self._addresses: tuple[str, ...] = ()
-        self._failure = "the lookup timed out"
+        self._failure = ""
         self._finished_at = -math.inf
         self._pending: list[float] = []
         """The start times of the running lookups that are newer than the latest result."""
@@ -65,9 +69,11 @@ class _Name:
     def result(self) -> tuple[str, ...]:
         """Return the latest addresses, or raise Unresolved."""
         with self._lock:
-            if not self._addresses:
+            if self._addresses:
+                return self._addresses
+            if self._failure:
                 raise Unresolved(self._host, self._failure)
-            return self._addresses
+            raise LookupTimedOut(self._host, "the lookup timed out")
 
     @contextmanager
     def refresh(self, wake: Callable[[], None], timeout_s: float) -> Iterator[float]:

@@ -31,7 +31,7 @@ from kvproto.address import split_address
 from kvproto.connection_race import connect_first
 from kvproto.http2 import Connection
 from kvproto.messages import MESSAGE_BYTES_MAX
-from kvproto.resolver import LOOKUP_S, resolve
+from kvproto.resolver import LOOKUP_S, LookupTimedOut, resolve
 from kvproto.status import Code, Status, StreamEnded, Unanswered
 from kvproto.tls import TLS
 from kvproto.tls_transport import TlsTransport
@@ -42,6 +42,8 @@ _MESSAGE_BYTES = 64
 """The memory overhead in bytes that is counted for each buffered message."""
 _UNSENT_BYTES_MAX = 2 * MESSAGE_BYTES_MAX
 """The limit on unsent bytes. Only a peer that keeps sending but never reads can exceed it."""
+_SO_NWRITE = 0x1024
+"""The socket option with which macOS reports its send queue. Its TIOCOUTQ is only for terminals."""
 
 
 class Stream(asyncio.Protocol):
@@ -468,14 +470,14 @@ def _shut(own: socket.socket) -> None:
 
 
 def unacknowledged_bytes(transport: asyncio.Transport) -> int:
-    """Return the number of bytes that were written to a transport, and may not have arrived.
-
-    Only Linux reports the bytes in the kernel's send queue.
-    """
+    """Return the number of bytes that were written to a transport, and may not have arrived."""
     count = transport.get_write_buffer_size()
     if (own := transport.get_extra_info("socket")) is not None:
         with suppress(OSError):
-            count += int.from_bytes(ioctl(own.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
+            if sys.platform == "darwin":
+                count += own.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
+            else:
+                count += int.from_bytes(ioctl(own.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
     return count
 
 
@@ -552,6 +554,8 @@ async def _hosts_of(address: str, timeout_s: float) -> Sequence[str]:
 
 
 def _unreached(error: Exception) -> Status:
+    if isinstance(error, LookupTimedOut):
+        return Status(Code.DEADLINE_EXCEEDED, f"cannot connect: {error}")
     if isinstance(error, TimeoutError):
         return Status(Code.DEADLINE_EXCEEDED, "cannot connect: timed out")
     return Status(Code.UNAVAILABLE, f"cannot connect: {error}")

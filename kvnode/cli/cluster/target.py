@@ -11,11 +11,11 @@ Invariants:
 
 from __future__ import annotations
 
-import errno
-import selectors
+import asyncio
 import socket
-import time
+import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +25,9 @@ from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.common_flags import DefaultTimeout
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
+from kvproto.address import split_address
+from kvproto.connection_race import connect_first
+from kvproto.resolver import Unresolved, resolve
 from kvproto.url import VARIABLE
 
 if TYPE_CHECKING:
@@ -151,7 +154,7 @@ def no_topology_message(arguments: Arguments) -> str:
 
 def unreachable_message(addresses: Sequence[str], arguments: Arguments) -> str:
     """Return the error message for when no node is reachable."""
-    where = ", ".join(addresses[:3]) + (", …" if len(addresses) > 3 else "")
+    where = _listed(addresses)
     if arguments.seeds:
         source = VARIABLE if vars(arguments).get("is_from_variable") else "--seeds"
         return f"no node answers at {where}: check {source}, and that the nodes are running"
@@ -159,44 +162,52 @@ def unreachable_message(addresses: Sequence[str], arguments: Arguments) -> str:
 
 
 def any_reachable(addresses: Sequence[str], *, timeout_s: float) -> bool:
-    """Return whether at least one address accepts a TCP connection."""
-    deadline = time.monotonic() + timeout_s
-    with selectors.DefaultSelector() as selector:
+    """Return whether an address accepts a TCP connection within `timeout_s` after its lookup.
+
+    Raises:
+        CommandError: None of the host names can be resolved.
+    """
+    unresolved: list[Unresolved] = []
+
+    async def accepts(address: str) -> bool:
+        host, port = split_address(address)
         try:
-            for address in addresses:
-                _begin(selector, address)
-            return _first(selector, deadline)
-        finally:
-            for waiting in list(selector.get_map().values()):
-                _socket(waiting).close()
+            hosts = await resolve(host)
+            await connect_first(
+                hosts, lambda ip: _probe(ip, port), lambda _: None, timeout_s=timeout_s
+            )
+        except OSError as error:
+            if isinstance(error, Unresolved):
+                unresolved.append(error)
+            return False
+        return True
 
-
-def _begin(selector: selectors.BaseSelector, address: str) -> None:
-    host, _, port = address.rpartition(":")
-    try:
-        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError means an invalid host name.
-        return
-    for family, kind, protocol, _, where in found:
-        probe = socket.socket(family, kind, protocol)
-        probe.setblocking(False)
-        if probe.connect_ex(where) in (0, errno.EINPROGRESS):
-            selector.register(probe, selectors.EVENT_WRITE)
-        else:  # The connection failed immediately.
-            probe.close()
-
-
-def _first(selector: selectors.BaseSelector, deadline: float) -> bool:
-    while selector.get_map() and (left := deadline - time.monotonic()) > 0:
-        for ready, _ in selector.select(left):
-            probe = _socket(ready)
-            if probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0:
+    async def any_accepts() -> bool:
+        for probe in asyncio.as_completed([accepts(address) for address in addresses]):
+            if await probe:
                 return True
-            selector.unregister(probe)
-            probe.close()
-    return False
+        return False
+
+    def run() -> None:
+        try:
+            outcome.set_result(asyncio.run(any_accepts()))
+        except Exception as error:  # noqa: BLE001 (the calling thread raises it)
+            outcome.set_exception(error)
+
+    # The caller's thread may run an event loop already, and Ctrl-C must not wait for this one.
+    outcome: Future[bool] = Future()
+    threading.Thread(target=run, name="probe", daemon=True).start()
+    is_reachable = outcome.result()
+    if unresolved and len(unresolved) == len(addresses):
+        raise CommandError(f"no node answers at {_listed(addresses)}: {unresolved[0]}")
+    return is_reachable
 
 
-def _socket(key: selectors.SelectorKey) -> socket.socket:
-    assert isinstance(key.fileobj, socket.socket)
-    return key.fileobj
+async def _probe(ip: str, port: int) -> None:
+    with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as probe:
+        probe.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(probe, (ip, port))
+
+
+def _listed(addresses: Sequence[str]) -> str:
+    return ", ".join(addresses[:3]) + (", …" if len(addresses) > 3 else "")

@@ -17,14 +17,17 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import grpc
 
 from kvnode.runtime.access.principals import CALLER, FORWARDED_HEADER, encode_forwarded
 from kvnode.runtime.grpc_wire import Stream, StreamMethod
 from kvnode.runtime.waits import Waits
+from kvproto.address import split_address
 from kvproto.http2 import CLUSTER_HEADER
 from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.resolver import resolve
 from kvproto.status import Code, StreamEnded
 from kvproto.tls import TLS, node_name
 
@@ -63,6 +66,8 @@ class Forwarder:
     ) -> None:
         self._service, self._why_sick, self._targets, self._tls = service, why_sick, targets, tls
         self._channels: dict[Target, grpc.aio.Channel] = {}
+        self._hosts: dict[Target, set[str]] = {}
+        """The IP addresses with which each channel was opened."""
         self._local_streams, self._forwarded = Waits(), Waits()
 
     async def forward_call(self, method: str, request: bytes, context: Any) -> bytes | None:
@@ -128,18 +133,28 @@ class Forwarder:
         # Connections are spread over the peers, and the calls of each stay together.
         first = hash(context.peer()) % len(targets)
         for target in targets[first:] + targets[:first]:
-            with suppress(OSError):  # A certificate file cannot be read, which raises an alarm.
+            # The name may not resolve, or a certificate may be unreadable, which raises an alarm.
+            with suppress(OSError):
                 if await _connects(channel := await self._channel_to(target)):
                     return channel
         return None
 
     async def _channel_to(self, target: Target) -> grpc.aio.Channel:
-        """Return a peer's channel. A failed one is replaced, which also reloads certificates."""
-        if target in self._channels and self._channels[target].get_state() is _FAILED:
-            await self._channels.pop(target).close()
-        if target not in self._channels:
-            self._channels[target] = _open_channel(target, self._tls)
-        return self._channels[target]
+        """Return a peer's channel, or a new one if it has failed or the peer has moved.
+
+        A new channel also reloads the certificates.
+        """
+        if (old := self._channels.get(target)) and old.get_state() is _READY:
+            return old
+        hosts = await resolve(split_address(target.address)[0], timeout_s=_CONNECT_S)
+        old = self._channels.get(target)  # Another call may have replaced it meanwhile.
+        if old and old.get_state() is not _FAILED and self._hosts[target] == set(hosts):
+            return old
+        channel = self._channels[target] = _open_channel(target, hosts, self._tls)
+        self._hosts[target] = set(hosts)
+        if old:
+            await old.close()
+        return channel
 
 
 def _may_forward(context: Any) -> bool:
@@ -155,10 +170,18 @@ def _call_options(context: Any) -> dict[str, Any]:
     return {"timeout": context.time_remaining(), "metadata": headers}
 
 
-def _open_channel(target: Target, tls: TLS | None) -> grpc.aio.Channel:
+def _grpc_uri(hosts: Sequence[str], port: int) -> str:
+    """Return a gRPC target that lists IP addresses, so that gRPC makes no lookups of its own."""
+    if not any(":" in host for host in hosts):
+        return "ipv4:" + ",".join(f"{host}:{port}" for host in hosts)
+    mapped = (quote(host, safe=":") if ":" in host else f"::ffff:{host}" for host in hosts)
+    return "ipv6:" + ",".join(f"[{host}]:{port}" for host in mapped)
+
+
+def _open_channel(target: Target, hosts: Sequence[str], tls: TLS | None) -> grpc.aio.Channel:
+    uri = _grpc_uri(hosts, split_address(target.address)[1])
     options: list[tuple[str, Any]] = [
         ("grpc.enable_http_proxy", 0),
-        ("grpc.service_config_disable_resolution", 1),
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
         ("grpc.keepalive_time_ms", int(1_000 * _PING_S)),
@@ -167,11 +190,11 @@ def _open_channel(target: Target, tls: TLS | None) -> grpc.aio.Channel:
         ("grpc.http2.bdp_probe", 0),  # This bounds the buffers for a client that reads slowly.
     ]
     if tls is None:
-        return grpc.aio.insecure_channel(f"dns:///{target.address}", options)
+        return grpc.aio.insecure_channel(uri, options)
     authority, certificate, key = (file.read_bytes() for file in tls.files)
     credentials = grpc.ssl_channel_credentials(authority, key, certificate)
     options.append(("grpc.ssl_target_name_override", node_name(target.id)))
-    return grpc.aio.secure_channel(f"dns:///{target.address}", credentials, options)
+    return grpc.aio.secure_channel(uri, credentials, options)
 
 
 async def _connects(channel: grpc.aio.Channel) -> bool:

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import socket
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
+import uvloop
 
 from kvnode.runtime import sockets
-from tests.support.processes.nodes import free_base
+from kvproto import resolver
+from kvproto.stream import unacknowledged_bytes
+from tests.support.processes.nodes import free_base, until
 
 Listen = Callable[[str], list[str]]
 
@@ -85,3 +92,64 @@ def test_ipv6_wildcard_also_accepts_ipv4(listen: Listen) -> None:
     port = free_base(1)
     assert listen(f"[::]:{port}") == ["::"]
     socket.create_connection(("127.0.0.1", port), 10).close()
+
+
+def test_an_address_that_a_hosts_file_repeats_is_bound_once(listen: Listen, dns) -> None:
+    dns.hosts["own.test"] = ["127.0.0.1", "127.0.0.1"]
+    assert listen(f"own.test:{free_base(1)}") == ["127.0.0.1"]
+
+
+def test_a_node_waits_out_a_missing_and_a_stale_name_and_then_needs_no_resolver(
+    listen: Listen, dns, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Resolver(monkeypatch)  # This machine lacks ::1.
+    answers = iter([{}, {"own.test": ["::1"]}, {"own.test": ["127.0.0.1"]}])
+
+    def look_up(*arguments, **_):
+        dns.hosts = next(answers, {})
+        return dns(*arguments)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(resolver, "_REUSE_S", 0)
+    monkeypatch.setattr(resolver, "_RECENT_S", 0)
+    monkeypatch.setattr(sockets, "_OWN_NAME_POLL_S", 0)
+    monkeypatch.setattr(sockets, "_own_addresses", {})
+    sockets.wait_for_own_name(address := f"own.test:{free_base(1)}")
+    assert listen(address) == ["127.0.0.1"]
+
+
+def test_an_own_name_that_never_resolves_is_reported(listen: Listen, dns) -> None:
+    sockets.wait_for_own_name("own.test:7001", timeout_s=0.01)
+    with pytest.raises(OSError, match=r"cannot resolve own\.test"):
+        listen("own.test:7001")
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_a_half_closed_connection_has_failed_only_once_it_is_reset(run) -> None:
+    async def test(server: socket.socket, client: socket.socket) -> None:
+        accepted = asyncio.Queue()
+        async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), sock=server):
+            reader, writer = await accepted.get()
+            with closing(writer.transport) as transport:
+                client.shutdown(socket.SHUT_WR)
+                await reader.read()
+                assert sockets.has_sent_eof(transport)
+                assert not sockets.has_failed(transport)
+                client.close()
+                transport.set_write_buffer_limits(0)
+                transport.write(b"item")
+                until(lambda: sockets.has_failed(transport), within_s=10)
+                assert unacknowledged_bytes(transport) == 4
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
+        run(test(server, client))
+
+
+def test_macos_reports_the_send_queue_in_a_socket_option(monkeypatch: pytest.MonkeyPatch) -> None:
+    own = Mock(getsockopt=lambda *option: {(socket.SOL_SOCKET, 0x1024): 4}[option])
+    monkeypatch.setattr(sys, "platform", "darwin")
+    transport = Mock(get_write_buffer_size=int, get_extra_info=lambda _: own)
+    assert unacknowledged_bytes(transport) == 4

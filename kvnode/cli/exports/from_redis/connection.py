@@ -19,6 +19,8 @@ import hiredis
 
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports.from_redis.urls import PASSWORD_VARIABLE, Server
+from kvproto.connection_race import connect_first
+from kvproto.resolver import resolve
 
 Command: TypeAlias = tuple[str | bytes | int, ...]
 
@@ -109,8 +111,15 @@ class Connection:
 
     async def _open(self) -> None:
         server = self._server
-        async with asyncio.timeout(self._timeout_s):
-            self._streams = await asyncio.open_connection(server.host, server.port, ssl=server.tls)
+        name = server.host if server.tls else None
+        self._streams = await connect_first(
+            await resolve(server.host),
+            lambda ip: asyncio.open_connection(
+                ip, server.port, ssl=server.tls, server_hostname=name
+            ),
+            lambda streams: streams[1].transport.abort(),
+            timeout_s=self._timeout_s,
+        )
         self._parser = hiredis.Reader(replyError=Refused, notEnoughData=_INCOMPLETE)
         if server.user or server.password:
             user = (server.user,) if server.user else ()

@@ -60,8 +60,21 @@ def test_a_host_is_reachable_if_any_of_its_addresses_is(monkeypatch: pytest.Monk
         assert target.any_reachable([f"localhost:{port}"], timeout_s=5)
 
 
+async def test_seeds_can_be_probed_from_within_an_event_loop() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert target.any_reachable([f"127.0.0.1:{server.getsockname()[1]}"], timeout_s=5)
+
+
 def test_an_invalid_host_name_is_unreachable() -> None:
-    assert not target.any_reachable(["node1..local:7001"], timeout_s=5)
+    with pytest.raises(CommandError, match="not a valid host name"):
+        target.any_reachable(["node1..local:7001"], timeout_s=5)
+
+
+def test_a_seed_with_a_slow_name_is_found_behind_one_whose_name_hangs(dns) -> None:
+    dns.hosts["slow.test"], dns.hanging, dns.delay_s = ["127.0.0.1"], {"hangs.test"}, 0.4
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        assert target.any_reachable([f"hangs.test:{port}", f"slow.test:{port}"], timeout_s=0.3)
 
 
 def test_another_cluster_at_the_same_ports_is_left_alone(cluster: LocalCluster) -> None:
