@@ -406,7 +406,7 @@ class Server:
         """Connect to the members of the current topology, and send it to peers and clients."""
         self._links.follow(self.node.topology)
         self._inbound.broadcast_topology()
-        self._clients.announce_keyspaces()
+        self._clients.announce_topology()
         self._redis.expiries.refresh()
 
     async def _catch_up(self, epoch: int) -> None:

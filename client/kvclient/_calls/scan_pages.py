@@ -78,11 +78,11 @@ async def page_of(
     # Pages bring no topology, so the client may not know that a second region has been added.
     request.cluster_id, request.region = cluster.cluster_id, router.region
     request.consistency = request.consistency or router.consistency
-    request.epoch = router.keyspace_epoch(request.keyspace)
 
     def attempt(address: str, left_s: float) -> Awaitable[pb.ListResponse | KVError]:
         if shunned is not None and address != addresses[0]:
             shunned.add(addresses[0])
+        request.epoch = router.keyspace_epoch(request.keyspace)
         request.timeout_ms = time_left_ms(left_s)
         answer = cluster.pages.stream_to(address).call(request)
         return _in_token_range(answer) if request.first_token else answer

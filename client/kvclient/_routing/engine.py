@@ -313,7 +313,11 @@ class Engine:
         `connection.unanswered`.
         """
         error = self._attempts.on_refusal(connection, operation, refusal, now)
-        if error is not None:
+        if error is not None and self._losses.drop_undone_context(operation, refusal):
+            self._assign_new_id(operation)
+            operation.refused = operation.same_side = ()
+            self._attempts.begin(operation, now)
+        elif error is not None:
             self.finish(operation, error)
         elif not operation.is_put and (operation.context or operation.watermark):
             owners = [owner.node for owner in self.router.owners(operation)]

@@ -76,7 +76,10 @@ class IncrementQueue:
         # running total by the topology epoch instead. That total is used only until the next
         # topology arrives with the first response.
         scope = increment.generation or -self._router.epoch
-        writer = self._writers.of((increment.keyspace, scope, increment.key))
+        # A total from before a rollback would add the increments that the rollback has undone.
+        writer = self._writers.of(
+            (increment.keyspace, scope, self._router.rollbacks, increment.key)
+        )
         writer.waiting.append((increment.by, increment))
         self._send_next(writer, now)
 
@@ -145,7 +148,7 @@ class IncrementQueue:
         """Return whether the write's keyspace has since been dropped and recreated under the same
         name.
         """
-        return 0 < carrier.generation < self._router.generation_of(carrier.keyspace)
+        return 0 < carrier.generation != self._router.generation_of(carrier.keyspace) > 0
 
 
 def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:

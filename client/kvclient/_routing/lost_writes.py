@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from kvclient._routing.kinds import GET
-from kvclient._routing.operation import GET_EXPLAIN, Operation
+from kvclient._routing.operation import GET_EXPLAIN, PUT_EXPLICIT, Operation
 from kvclient._routing.retry import Refusal
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
@@ -36,6 +36,7 @@ from kvproto import kv_pb2 as pb
 
 ANSWERED = frozenset({"record", "absent"})
 """The per-replica response codes which mean that the replica read its data successfully."""
+_FOREIGN_CONTEXT = "context was not given out by this cluster for this key"
 
 
 class LostWrites:
@@ -77,6 +78,23 @@ class LostWrites:
         if refusal.is_quorum_unreachable and answered.issuperset(owners):
             self._refused[operation.id] = operation
             self._start_poll()
+
+    def drop_undone_context(self, operation: Operation, refusal: Refusal) -> bool:
+        """Give up a session's context that a rollback has made invalid, and return whether it did.
+
+        A context is signed for one generation of a keyspace. If the rollback has undone the flush
+        or creation that began that generation, the nodes reject the context.
+        """
+        session = operation.session
+        if not self._router.rollbacks or refusal.message != _FOREIGN_CONTEXT:
+            return False
+        if session is None or not operation.context or operation.flags & PUT_EXPLICIT:
+            return False
+        location = operation.keyspace, operation.key, operation.partition
+        if session.renounce(*location, unmet=(operation.context, operation.watermark), found=b""):
+            self._on_loss(operation)
+        operation.context = operation.watermark = b""
+        return True
 
     def on_hints(self, *, has_hints: bool) -> list[Operation]:
         """Handle the result of a poll, and return the verification reads to start.

@@ -174,6 +174,8 @@ class Router:
         self.topology: Topology | None = None
         self.epoch = 0
         """The epoch of the current topology; 0 if there is none."""
+        self.rollbacks = 0
+        """How often the client has seen its cluster return to an earlier topology."""
         self.region = ""
         """The region in use, whose replicas form the quorum of a `local` operation."""
         self.is_multi_region = False

@@ -73,12 +73,18 @@ class BulkStream:
         self._loop = asyncio.get_running_loop()
         self._has_work = asyncio.Event()
         self._has_received = self._is_refused = False
+        self._stream: ClientEnd | None = None
         self._progress: TransferProgress | None = None
         self._task = self._loop.create_task(self._run(), name=f"kvclient bulk {connection.node}")
 
     def wake(self) -> None:
         """Wake the writer, because an operation was queued."""
         self._has_work.set()
+
+    def ping(self) -> None:
+        """Ping the node, if the stream is open."""
+        if self._stream is not None:
+            self._stream.ping_nowait()
 
     def last_activity_at(self, now: float) -> float:
         """Return the time of the node's last activity on this stream."""
@@ -110,7 +116,7 @@ class BulkStream:
             self._on_end(self._is_refused)
 
     async def _serve(self) -> None:
-        stream = await self._open_stream()
+        self._stream = stream = await self._open_stream()
         self._progress = TransferProgress(stream, large_bytes=self._large_bytes)
         writer = self._loop.create_task(self._write(stream, self._progress))
         try:

@@ -4,7 +4,7 @@ This module performs the I/O for the engine, in one event loop.
 
 Invariants:
 - `connect` returns or fails within its timeout, and its error names the addresses that were tried.
-- A newer topology is applied, and an older one is ignored.
+- A newer topology is applied, and an older one only if the cluster was rolled back.
 - `close` leaves no task, timer or socket behind.
 """
 
@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from kvclient._base.clock import slept_s
 from kvclient._routing.engine import Engine
 from kvclient._routing.failover import Failover
-from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
+from kvclient._routing.operation import NodeConnection, Operation
 from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions, own_region
 from kvclient._routing.router import Member, Topology
 from kvclient._sessions.session import Session
@@ -30,11 +30,12 @@ from kvclient._transport.auth_check import Rejection
 from kvclient._transport.call_methods import COMMANDS, FEEDS, SCANS
 from kvclient._transport.call_streams import CallStreams
 from kvclient._transport.conflict_merge import merged_conflicts
+from kvclient._transport.discovery import POLL_S, Discovery
 from kvclient._transport.loop_thread import CLOSED
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.region_monitor import RegionMonitor
 from kvclient._transport.topology_codec import status_of, topology_of
-from kvclient._transport.unary import Request, SeedInfo, UnaryCaller, first_answer
+from kvclient._transport.unary import Request, UnaryCaller, first_answer
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import Unavailable
 from kvclient.results import Conflict, Status
@@ -43,7 +44,6 @@ from kvproto.fan_out import wait_unless_down
 from kvproto.status import Code, StreamEnded
 from kvproto.tls import TLS
 
-REDISCOVER_S = 0.5
 CUT_OFF_SEED_S = 1.0
 """The longest wait, in seconds, for the other members' topologies if the seed is cut off."""
 HINTS_S = 1.0
@@ -88,12 +88,8 @@ class ClusterConnection:
         self.commands = CallStreams(COMMANDS, tls)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._rediscovery: asyncio.TimerHandle | None = None
         self._next_hint_poll_at = self._next_loss_warning_at = 0.0
-        self._search: asyncio.Task[None] | None = None
-        """The running task that looks up the current addresses of unresponsive members. Concurrent
-        callers share it.
-        """
+        self.discovery = Discovery(self)
         self.closed: asyncio.Future[None] = self._loop.create_future()
         """Completes when the client closes, to wake the calls that are waiting."""
         self.engine = Engine(
@@ -180,6 +176,7 @@ class ClusterConnection:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await stream.is_settled.wait()
+        self.discovery.keep_connected()
 
     async def _seed_regions(
         self, topology: Topology, answered: dict[str, str], deadline: float
@@ -221,12 +218,6 @@ class ClusterConnection:
             pauses_s=pauses_s if retries else None,
         )
 
-    async def _fetch_seed_info(self, address: str, timeout_s: float) -> SeedInfo:
-        seed_info = await self.unary.seed_info(address, timeout_s)
-        if seed_info[0].cluster_id != self.cluster_id:
-            raise StreamEnded(Code.PERMISSION_DENIED, "the node belongs to another cluster")
-        return seed_info
-
     async def _fetch_time(self, address: str, timeout_s: float) -> pb.Status:
         request = pb.GetStatusRequest()
         status = await self.unary.call(address, "GetStatus", request, pb.Status, timeout_s)
@@ -244,7 +235,14 @@ class ClusterConnection:
         A topology with the same epoch can have new addresses, if the nodes were restarted with a
         different cluster.toml.
         """
-        if message.epoch < self.epoch or self.is_closed:
+        if message.epoch >= self.epoch:
+            self.adopt(message)
+        else:
+            self.discovery.on_older_epoch()
+
+    def adopt(self, message: pb.Topology) -> None:
+        """Apply a topology of any epoch, if it is valid and belongs to this cluster."""
+        if self.is_closed:
             return
         try:
             topology = topology_of(message)
@@ -256,8 +254,15 @@ class ClusterConnection:
                 "topology_refused", extra={"reason": "the topology belongs to another cluster"}
             )
             return
+        if _is_rollback(self.topology, topology):
+            log.warning(
+                "cluster_rolled_back: the nodes have returned to an earlier state",
+                extra={"epoch": topology.epoch, "former_epoch": self.epoch},
+            )
+            self.engine.router.rollbacks += 1
         if topology != self.topology:
             self._install(topology)
+            self.discovery.keep_connected()
 
     def _install(self, topology: Topology) -> None:
         if (session := self.engine.session) is not None:
@@ -266,7 +271,8 @@ class ClusterConnection:
         old, self._streams = self._streams, {}
         for member in topology.members:
             stream = old.get(member.number)
-            if stream is not None and stream.connection.address == member.address:
+            known = stream and (stream.connection.node, stream.connection.address)
+            if known == (member.id, member.address):
                 self._streams[member.number] = old.pop(member.number)
                 continue
             self._streams[member.number] = NodeStream(
@@ -321,54 +327,16 @@ class ClusterConnection:
         self.engine.submit(operation, self._loop.time())
         if self.rejection.why:
             self.rejection.fail_pending()
-        if self._rediscovery is None:
-            self._plan_rediscovery()
 
     def submit_all(self, operations: Sequence[Operation]) -> None:
         """Start several operations of a batch together."""
         self.engine.submit_all(operations, self._loop.time())
         if self.rejection.why:
             self.rejection.fail_pending()
-        if self._rediscovery is None:
-            self._plan_rediscovery()
-
-    def _plan_rediscovery(self) -> None:
-        if not self.is_closed:
-            self._rediscovery = self._loop.call_later(REDISCOVER_S, self._rediscover_if_lost)
-
-    def _rediscover_if_lost(self) -> None:
-        """Look up the members' addresses again if operations are pending and all nodes of the
-        region seem down, since the nodes may have moved or been removed.
-        """
-        self._rediscovery = None
-        if not self.engine.pending or self.is_closed:
-            return
-        near = [
-            each for each in self.engine.connections if each.region == self.engine.router.region
-        ]
-        if all(connection.state is ConnectionState.DOWN for connection in near):
-            self.spawn(self._rediscover())
-        else:
-            self._plan_rediscovery()
-
-    async def _rediscover(self) -> None:
-        # A failed lookup is not reported: the pending operations simply time out.
-        await self._find_members(REDISCOVER_S * 4)
-        if not self.is_closed and self._rediscovery is None:
-            self._plan_rediscovery()
 
     async def rediscover(self, timeout_s: float) -> None:
         """Look up the members' addresses again, because no node has answered at its known one."""
-        if self._search is None or self._search.done():
-            self._search = self.spawn(self._find_members(REDISCOVER_S * 4))
-        await asyncio.wait((self._search,), timeout=min(timeout_s, REDISCOVER_S))
-
-    async def _find_members(self, timeout_s: float) -> None:
-        """Fetch the members' current addresses from any seed or known member that responds."""
-        addresses = dict.fromkeys((*self.seeds, *(each.address for each in self.topology.members)))
-        with suppress(Unavailable):
-            topology, _, _ = await self._first(addresses, self._fetch_seed_info, timeout_s)
-            self.on_topology(topology)
+        await self.discovery.search(min(timeout_s, POLL_S))
 
     # ---- requests about the cluster ----
 
@@ -429,9 +397,7 @@ class ClusterConnection:
         left_s = deadline - self._loop.time()
         if response is not None or left_s < LEAST_S:
             return response
-        if self._search is None or self._search.done():
-            self._search = self.spawn(self._find_members(left_s))
-        await asyncio.wait((self._search,), timeout=left_s)
+        await self.discovery.search(left_s)
         address = next(
             (m.address for m in self.topology.members if m.number == member.number), None
         )
@@ -473,8 +439,7 @@ class ClusterConnection:
         async def fetch(address: str, left_s: float) -> bytes:
             return await self.unary.fetch(address, "GetTopology", timeout_s=left_s)
 
-        addresses = dict.fromkeys((*self.seeds, *(each.address for each in self.topology.members)))
-        await self._first(addresses, fetch, timeout_s)
+        await self._first(self.discovery.addresses, fetch, timeout_s)
         return True
 
     async def refresh(self, timeout_s: float, *, skips_down: bool = True) -> bool:
@@ -484,7 +449,8 @@ class ClusterConnection:
             "GetTopology", request, pb.Topology, timeout_s, skips_down=skips_down
         )
         known = [answer for answer in answers.values() if answer is not None]
-        self.on_topology(max(known, key=lambda each: each.epoch, default=pb.Topology()))
+        if known:
+            self.on_topology(max(known, key=lambda each: each.epoch))
         return bool(known)
 
     async def conflicts(self, keyspace: str, state: str, timeout_s: float) -> list[Conflict]:
@@ -524,9 +490,8 @@ class ClusterConnection:
             return
         self.closed.set_result(None)
         self.engine.close()
-        for timer in (self._timer, self._rediscovery):
-            if timer is not None:
-                timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         for stream in self._streams.values():
             stream.stop()
         self.pages.stop()
@@ -558,6 +523,7 @@ class ClusterConnection:
         stream = self._streams.get(connection.number)
         if stream is not None and stream.connection is connection:
             stream.suspect()
+            self.discovery.keep_connected()
 
     def dial(self, connection: NodeConnection) -> None:
         """Start connecting to a node, unless that has begun already."""
@@ -569,3 +535,10 @@ class ClusterConnection:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+def _is_rollback(old: Topology, new: Topology) -> bool:
+    """Return whether a topology cannot be a successor of another."""
+    return new.epoch < old.epoch or any(
+        generation < old.generations.get(name, 0) for name, generation in new.generations.items()
+    )

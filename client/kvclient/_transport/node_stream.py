@@ -26,6 +26,7 @@ from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient._transport import codec
 from kvclient._transport.auth_check import Rejection
 from kvclient._transport.bulk_stream import BulkStream
+from kvclient._transport.discovery import Discovery
 from kvclient._transport.progress import TransferProgress
 from kvclient.bounds import Bounds
 from kvclient.errors import PermissionDenied
@@ -35,6 +36,8 @@ from kvproto.stream import ClientEnd, dial
 from kvproto.tls import TLS
 
 PIPELINE = "/kvnode.v1.KV/Pipeline"
+KEEPALIVE_S = 10.0
+"""The interval between the pings that keep a proxy from closing a quiet stream."""
 
 log = logging.getLogger("kvclient")
 
@@ -46,6 +49,7 @@ class Owner(Protocol):
     tls: TLS | None
     """The credentials to present to nodes; None for plaintext."""
     rejection: Rejection
+    discovery: Discovery
 
     @property
     def cluster_id(self) -> bytes:
@@ -99,6 +103,7 @@ class NodeStream:
         self._is_write_due = False
         self._write_context = Context()
         self._write_timer: asyncio.TimerHandle | None = None
+        self._keepalive: asyncio.TimerHandle | None = None
         self.connection = NodeConnection(
             node,
             number=number,
@@ -147,6 +152,7 @@ class NodeStream:
             reason = await self._connect_and_serve()
             now, is_unread = self._loop.time(), self.is_foreign or self._is_rejected
             self._engine.on_broken(self.connection, reason, now, is_unread=is_unread)
+            self._owner.discovery.keep_connected()
             self.is_settled.set()
             if self._has_received:
                 wait_s = 0.0
@@ -216,6 +222,7 @@ class NodeStream:
     async def _serve(self, stream: ClientEnd) -> str:
         # After a reconnect, request the topology with epoch 0: members may have new addresses.
         wants_topology = self._has_connected or self._is_rejected or self._is_turned_away
+        self._keepalive = self._loop.call_later(KEEPALIVE_S, self._keep_alive, stream)
         try:
             if stream.is_writable:  # Otherwise the stream has ended, and reading reports why.
                 epoch = 0 if wants_topology else self._engine.router.epoch
@@ -224,9 +231,16 @@ class NodeStream:
             await stream.read_each(self._on_frame)
             return "closed the stream"
         finally:
+            self._keepalive.cancel()
             self._on_waiting(0)
             if self._write_timer is not None:
                 self._write_timer.cancel()
+
+    def _keep_alive(self, stream: ClientEnd) -> None:
+        stream.ping_nowait()
+        if self._bulk is not None:
+            self._bulk.ping()
+        self._keepalive = self._loop.call_later(KEEPALIVE_S, self._keep_alive, stream)
 
     def _on_waiting(self, count: int) -> None:
         """Record the number of this client's operations that the node reports as queued."""
@@ -289,6 +303,10 @@ class NodeStream:
         if response.waiting != connection.waiting and not is_bulk:
             self._on_waiting(response.waiting)
         engine.metrics.frames_received += 1
+        if response.epoch < engine.router.epoch and (response.failures or not self._has_received):
+            self._owner.discovery.on_older_epoch()
+        if response.node != connection.number and response.node and not self._has_received:
+            self._owner.discovery.on_wrong_node()
         self._has_received = True
         if self.is_foreign or self._is_rejected or self._is_turned_away:
             self.is_foreign = self._is_rejected = self._is_turned_away = False

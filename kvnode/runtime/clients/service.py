@@ -117,7 +117,7 @@ class ClientService:
         self._pump = pump
         self._sessions: dict[SessionId, ClientStream | ListStream | PendingBatch] = {}
         self._last_session = 0
-        self._keyspaces = _stored_names(validator.topology)
+        self._announced = _outline(validator.topology)
         self._streams = 0
         self._pairs = StreamPairs()
         self._requests = MemoryBudget(limits.clients_bytes)
@@ -211,14 +211,15 @@ class ClientService:
             frame.wants_bulk = True
         return encode_results(frame, results, self.validator, self.limits.explain_bytes)
 
-    def announce_keyspaces(self) -> None:
-        """Send the topology to every client if a keyspace has been created, dropped or flushed.
+    def announce_topology(self) -> None:
+        """Send the topology to every client if the members or the set of keyspaces have changed.
 
         A client otherwise learns of a change only from a response, so one whose requests all go to
-        nodes that are cut off would go on using the old keyspace.
+        nodes that are cut off would go on using the old keyspace. An idle client would not know
+        the nodes that have replaced its own.
         """
-        before, self._keyspaces = self._keyspaces, _stored_names(self.validator.topology)
-        if self._keyspaces != before:
+        before, self._announced = self._announced, _outline(self.validator.topology)
+        if self._announced != before:
             for session in self._sessions.values():
                 if isinstance(session, ClientStream):
                     session.needs_topology = True
@@ -577,8 +578,10 @@ class ClientService:
         return SessionId(self._last_session)
 
 
-def _stored_names(topology: Topology) -> set[str]:
-    return {each.stored for each in topology.keyspaces}
+def _outline(topology: Topology) -> tuple[set[str], dict[str, str]]:
+    """Return the parts of a topology whose changes are announced to clients."""
+    addresses: dict[str, str] = {each.id: each.address for each in topology.members}
+    return {each.stored for each in topology.keyspaces}, addresses
 
 
 def _with_earlier_deadlines(ops: list[OpT], by_ms: int) -> list[OpT]:
