@@ -208,6 +208,7 @@ def _start_node(
         place=place_of(folder.path),
         is_restored=is_restored,
         meant=cluster_key.nodes,
+        addresses={node.id: node.address for node in config.nodes},
         config_epoch=config.epoch,
         job_failures=inherited_failures(),
         disk_usage=lambda: DiskUsage(engine.size_bytes(), engine.free_bytes),

@@ -16,7 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from kvnode.core.base.batch import Family, WriteBatch
@@ -77,6 +77,8 @@ class StartOptions:
     """The operator confirms that the node's previous instance, at another location, is gone."""
     meant: tuple[str, ...] = ()
     """The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap)."""
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """The address of each node in cluster.toml."""
     config_epoch: int = 0
     """The topology epoch that a generated cluster.toml describes; 0 if a person wrote the file."""
     job_failures: JobFailures = field(default_factory=dict)
@@ -120,6 +122,7 @@ def start_incarnation(
         ServeError: `born` conflicts with the cluster's initial topology, or the node has been
             removed.
     """
+    stored = _stored_topology(engine)
     topology = _known_topology(engine, born, start.config_epoch)
     node, are_trees_whole = _known_node(engine, topology, start)
     identity = NodeIdentity(
@@ -130,6 +133,7 @@ def start_incarnation(
         place=start.place,
         is_restored=start.is_restored,
         meant=start.meant,
+        addresses=_other_addresses(start, stored, topology),
         wall_ms=wall_ms,
         later=later,
     )
@@ -287,13 +291,33 @@ def _known_conflicts(engine: Engine, share: Share) -> ConflictLog:
     return log
 
 
+def _stored_topology(engine: Engine) -> Topology | None:
+    (found,) = _required(engine, "the topology", [TOPOLOGY])
+    return None if found is None else decode_topology(kv_pb2.Topology.FromString(found))
+
+
+def _other_addresses(
+    start: StartOptions, stored: Topology | None, topology: Topology
+) -> dict[str, str]:
+    """Return where each node may be if it is not at its address in `topology`.
+
+    That is its address in cluster.toml. If the file has just replaced a peer's address in the first
+    topology, it is the stored one, because that peer may not have moved yet.
+    """
+    addresses = dict(start.addresses)
+    for before in stored.members if stored is not None else ():
+        now = topology.member(before.id)
+        if now is not None and now.address != before.address and now.id != start.node_id:
+            addresses[now.id] = before.address
+    return addresses
+
+
 def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> Topology:
     """Return the newest topology that this node has used, or the file's if there is none.
 
     Until the first topology change, the file may still change addresses and keyspace settings.
     """
-    (found,) = _required(engine, "the topology", [TOPOLOGY])
-    known = None if found is None else decode_topology(kv_pb2.Topology.FromString(found))
+    known = _stored_topology(engine)
     if known is not None and known.epoch != FIRST_EPOCH:
         return known
     if known is not None and config_epoch > FIRST_EPOCH:

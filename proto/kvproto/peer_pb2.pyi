@@ -640,6 +640,9 @@ class Hello(_message.Message):
     IN_MEMORY_FIELD_NUMBER: _builtins.int
     EARLIER_FIELD_NUMBER: _builtins.int
     KNOWN_EARLIER_FIELD_NUMBER: _builtins.int
+    RECEIVER_FIELD_NUMBER: _builtins.int
+    RECEIVER_ADDRESS_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     incarnation: _builtins.int
     start_number: _builtins.int
@@ -668,6 +671,12 @@ class Hello(_message.Message):
     """See kvnode.core.ring.features. 0 from releases up to 0.2.0."""
     in_memory: _builtins.bool
     """The sender loses its data when it restarts. Not sent before 0.5.0."""
+    receiver: _builtins.str
+    """The id of the node that the hello is meant for. Not sent before 0.6.0, nor are the next two fields."""
+    receiver_address: _builtins.str
+    """The receiver's address in the sender's topology."""
+    address: _builtins.str
+    """The sender's address in its own cluster.toml."""
     @_builtins.property
     def agreed_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """As in Heartbeat."""
@@ -703,10 +712,13 @@ class Hello(_message.Message):
         in_memory: _builtins.bool = ...,
         earlier: _abc.Iterable[_builtins.int] | None = ...,
         known_earlier: _abc.Iterable[_builtins.int] | None = ...,
+        receiver: _builtins.str = ...,
+        receiver_address: _builtins.str = ...,
+        address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "earlier", b"earlier", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_earlier", b"known_earlier", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "earlier", b"earlier", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_earlier", b"known_earlier", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "receiver", b"receiver", "receiver_address", b"receiver_address", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

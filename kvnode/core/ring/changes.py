@@ -171,6 +171,7 @@ def _with_members(
 ) -> Topology:
     for change in changes:
         membership.make(change)
+    membership.check_addresses()
     is_altering = topology.altering or changing_region(topology)
     if adds_region or (is_altering and _is_steering(changes)):
         membership.needs_reassignment = False

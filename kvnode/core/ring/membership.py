@@ -198,6 +198,7 @@ class MembershipEditor:
     __slots__ = (
         "_is_recovery",
         "_members",
+        "_moved",
         "_owners_before",
         "_regions",
         "accepts_loss",
@@ -220,6 +221,7 @@ class MembershipEditor:
         self._owners_before = Counter(member.region for member in topology.members if member.owns)
         self._regions = [each.name for each in topology.regions or placed_regions(topology)]
         self._is_recovery = False
+        self._moved: list[int] = []
         self.next_number = topology.next_number
         self.is_paused = topology.is_paused
         self.is_cancelled = False
@@ -277,6 +279,16 @@ class MembershipEditor:
                 self.needs_reassignment |= bool(lost)
             case _:
                 assert_never(change)
+
+    def check_addresses(self) -> None:
+        """Check the new addresses after the last change, so that members can trade theirs.
+
+        Raises:
+            InvalidChange: Two members would have the same address.
+        """
+        for number in self._moved:
+            if number in self._members:
+                self._require_free(self._members[number].address, number)
 
     def check(self, topology: Topology) -> None:
         """Check that enough nodes remain for every keyspace.
@@ -356,7 +368,7 @@ class MembershipEditor:
             )
 
     def _join(self, new: AddNode) -> int:
-        self._take_address(new.address)
+        self._require_free(new.address, self.next_number)
         region = new.region or (self._regions[0] if len(self._regions) == 1 else "")
         if region not in self._regions:
             raise InvalidChange(
@@ -418,15 +430,15 @@ class MembershipEditor:
             if name != "node" and value is not None and value != getattr(known, name)
         }
         if "address" in updates:
-            self._take_address(updates["address"])
+            self._moved.append(known.number)
         # Reassign partitions even if the rack and weight are unchanged, because the rebalancing for
         # an earlier identical change may have been cancelled.
         self.needs_reassignment |= change.rack is not None or change.weight is not None
         self._alter(known.number, **updates)
 
-    def _take_address(self, address: str) -> None:
+    def _require_free(self, address: str, claimant: int) -> None:
         for member in self.members:
-            if member.address.lower() == address.lower():
+            if member.number != claimant and member.address.lower() == address.lower():
                 raise InvalidChange(f"{address} is already the address of {member.id}")
 
     def _find(self, node: str) -> Member | None:

@@ -41,7 +41,7 @@ import asyncio
 import logging
 import struct
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
@@ -68,6 +68,7 @@ from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.runtime.clock import wall_ms as this_wall_ms
+from kvnode.runtime.peers.addresses import AddressBook
 from kvnode.runtime.peers.codec import FORMAT, BadFrame
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
 from kvnode.runtime.peers.membership import Later, Membership, RestartRequired
@@ -105,6 +106,8 @@ TOPOLOGY = b"topology"
 """The key of the current topology in Family.META."""
 _IN_MEMORY = b"peers-in-memory"
 """The key in Family.META of the peers' newest incarnations that run in memory."""
+_ADDRESS = b"configured-address"
+"""The key in Family.META of `AddressBook.previous`."""
 RETRY_S = 0.05
 _BEHIND_S = 1.0
 """The most seconds to wait for a newer topology that another node or a client already has."""
@@ -165,6 +168,7 @@ class NodeIdentity:
         place: str = "",
         is_restored: bool = False,
         meant: Collection[str] = (),
+        addresses: Mapping[str, str] | None = None,
         wall_ms: Callable[[], int] = this_wall_ms,
         later: Later = on_loop,
     ) -> None:
@@ -178,6 +182,7 @@ class NodeIdentity:
             place: Identifies the machine and data directory (kvnode.runtime.peers.incarnations).
             is_restored: The operator confirms that the node's instance at another location is gone.
             meant: The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap).
+            addresses: The initial contents of the `AddressBook`.
             wall_ms: The wall clock.
             later: Schedules a callback after a number of seconds.
         """
@@ -192,6 +197,8 @@ class NodeIdentity:
         self._node = node
         self._replica = node.replica
         self.skews = node.skews
+        self.propose = node.propose
+        self.addresses = AddressBook(node_id, addresses or {})
         self._engine = engine
         self._call_later = later
         self._membership: Membership | None = None
@@ -249,8 +256,8 @@ class NodeIdentity:
         This must happen before the node coordinates any write.
         """
         batch = WriteBatch()
-        found, levels, in_memory, covered = self._engine.multi_get(
-            Family.META, [_OWN_START, LEVELS, _IN_MEMORY, _COVERED]
+        found, levels, in_memory, covered, address = self._engine.multi_get(
+            Family.META, [_OWN_START, LEVELS, _IN_MEMORY, _COVERED, _ADDRESS]
         )
         if isinstance(found, ReadFailure):
             raise StorageDamaged(
@@ -266,11 +273,20 @@ class NodeIdentity:
             self._set_in_memory(frozenset(each for (each,) in _NUMBER.iter_unpack(in_memory)))
         if isinstance(covered, bytes):
             self._covered = tuple(each for (each,) in _NUMBER.iter_unpack(covered))
+        if isinstance(address, bytes):
+            self.addresses.previous = address.decode()
         self.start_number = previous + 1
         self._incarnations = (self.incarnation, *incarnations)[:_INCARNATIONS_MAX]
         batch.put(Family.META, _OWN_START, self._packed_start())
         self._engine.write(batch)
         self._engine.flush()
+
+    def remember_address(self) -> None:
+        """Record that this node's address in cluster.toml needs no further topology change."""
+        self.addresses.previous = self.addresses.own
+        batch = WriteBatch()
+        batch.put(Family.META, _ADDRESS, self.addresses.own.encode())
+        self._write(batch)
 
     def _load_levels(self, data: bytes) -> None:
         self._levels = decode_levels(data)
@@ -287,18 +303,22 @@ class NodeIdentity:
         )
 
     def on_linked(self, frame: peer_pb2.PeerFrame) -> None:
-        """Record a peer's feature level after a successful handshake in either direction."""
+        """Record a peer's feature level and address after a handshake in either direction."""
         hello, member = frame.hello, self.topology.member(frame.hello.node)
         if self._membership is not None and frame.epoch == PLANNED_EPOCH:
             self._membership.on_new(hello.node)
         if member is not None:
             self._node.peer_levels.record(member.number, level_of(hello))
+            self.addresses.on_hello(hello)
 
     def hello(self, to: str) -> peer_pb2.Hello:
         """Return the handshake message (hello) that this node sends to the peer `to`."""
-        known = self.known_incarnation(to)
+        known, receiver = self.known_incarnation(to), self.topology.member(to)
         return new_hello(
             node=self.id,
+            address=self.addresses.own,
+            receiver=to,
+            receiver_address="" if receiver is None else receiver.address,
             incarnation=self.incarnation,
             start_number=self.start_number,
             known_start=known.start,
@@ -312,6 +332,18 @@ class NodeIdentity:
             owners=digest_of_owners(self.topology),
             in_memory=self._node.limits.memory_store_bytes > 0,
         )
+
+    def receiver_of(self, hello: peer_pb2.Hello) -> str:
+        """Return the id of the node that a handshake is meant for.
+
+        A release before 0.6.0 reveals that only by the incarnation that it expects.
+        """
+        if hello.receiver:
+            return hello.receiver
+        for peer, known in self._peers.items():
+            if hello.known_incarnation in (known.incarnation, *self._earlier.get(peer, ())):
+                return peer
+        return self.id
 
     def needs_topology(self, frame: peer_pb2.PeerFrame) -> bool:
         """Return whether this frame's sender has an older topology and needs ours in the handshake.
@@ -892,7 +924,7 @@ class NodeIdentity:
 
 def is_identity_key(key: bytes) -> bool:
     """Return whether a key of Family.META holds a part of a `NodeIdentity`."""
-    is_fixed = key in (_OWN_START, TOPOLOGY, LEVELS, _IN_MEMORY, _COVERED)
+    is_fixed = key in (_OWN_START, TOPOLOGY, LEVELS, _IN_MEMORY, _COVERED, _ADDRESS)
     return is_fixed or key.startswith(_PEER_START)
 
 

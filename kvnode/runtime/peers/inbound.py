@@ -7,6 +7,7 @@ Invariants:
 - The first frame of a stream is a handshake message (hello).
 - The handshake rejects a node of another cluster, a second live process with a node's id, and a
   copy of a data directory that is in use elsewhere (kvnode.runtime.peers.incarnations).
+- A hello that is meant for another node, or comes from a copy, changes nothing on this node.
 - A request made under an older topology is rejected, and the reply carries the newer topology.
 """
 
@@ -44,6 +45,7 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.outbox import InFlight, Reader, ReplyQueue
 from kvnode.runtime.peers import incarnations
+from kvnode.runtime.peers.addresses import announced_address
 from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, Pieces, Respond
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity, new_hello
@@ -191,7 +193,6 @@ class Handshake:
     """A peer's hello, and the state of this node's response to it."""
 
     frame: peer_pb2.PeerFrame
-    reply: peer_pb2.PeerFrame
     member: Member | None
     refusal: incarnations.ClaimRefusal | None = None
     probe: Probe | None = None
@@ -200,9 +201,9 @@ class Handshake:
 
 @dataclass(slots=True, frozen=True)
 class Probe:
-    """A request to find out which incarnation of a member answers at the member's address."""
+    """A request to find out which incarnation of a member answers at the member's addresses."""
 
-    address: str
+    addresses: Sequence[str]
     member: Member
     judge: Callable[..., incarnations.ClaimRefusal | None]
     """`incarnations.refusal_of`, with the arguments that were known before the probe."""
@@ -348,7 +349,7 @@ class InboundLinks:
             del self._streams[place]
 
     def begin_handshake(self, data: bytes) -> Handshake:
-        """Handle the first frame of a stream, and check the peer as far as possible without I/O.
+        """Handle the first frame of a stream, and decide whether its sender must be probed.
 
         Raises:
             BadFrame: The frame is not a valid hello.
@@ -360,16 +361,15 @@ class InboundLinks:
             text = "this node belongs to another cluster"
             raise StreamEnded(Code.PERMISSION_DENIED, text)
         _require_own(frame.hello.node)
-        self.identity.take(frame)
-        # Attach the topology if the sender's is older, so that a new node learns that the cluster
-        # is running.
-        reply = self.identity.begin_frame(with_topology=self.identity.needs_topology(frame))
-        handshake = Handshake(frame, reply, self.identity.topology.member(frame.hello.node))
-        found = self._check(handshake.member, frame)
-        if isinstance(found, Probe):
-            handshake.probe = found
-        else:
-            handshake.refusal = found
+        handshake = Handshake(frame, topology.member(frame.hello.node))
+        if (receiver := self.identity.receiver_of(frame.hello)) != self.identity.id:
+            why = incarnations.wrong_node(receiver, self.identity.id)
+            handshake.refusal = incarnations.ClaimRefusal(why, is_final=False)
+        elif frame.hello.node == self.identity.id:
+            why = f"{receiver} is this node's own id, and this node is running"
+            handshake.refusal = incarnations.ClaimRefusal(why, is_final=False)
+        elif handshake.member is not None:
+            handshake.probe = self._probe_for(handshake.member, frame.hello)
         return handshake
 
     def finish_handshake(self, handshake: Handshake, alive: int) -> bytes:
@@ -378,13 +378,27 @@ class InboundLinks:
         Args:
             handshake: The result of `begin_handshake`.
             alive: The incarnation that answered the probe, or 0 if none did or there was no probe.
+
+        Raises:
+            BadFrame: The hello carries a topology that is invalid, or cannot be stored yet.
         """
-        frame, reply = handshake.frame, handshake.reply
+        frame = handshake.frame
         if (probe := handshake.probe) is not None:
             beside = self._other_live_incarnation(probe.member.number, frame.hello)
-            handshake.refusal = probe.judge(alive=alive, address=probe.address, beside=beside)
+            handshake.refusal = probe.judge(
+                alive=alive, address=probe.member.address, beside=beside
+            )
+        if handshake.refusal is None:
+            self.identity.take(frame)
+            handshake.member = self.identity.topology.member(frame.hello.node)
+            handshake.refusal = self._check(handshake.member, frame)
+        # Attach the topology if the sender's is older, so that a new node learns that the cluster
+        # is running.
+        reply = self.identity.begin_frame(with_topology=self.identity.needs_topology(frame))
         if (refusal := handshake.refusal) is not None:
-            hello = new_hello(refused=True, reason=refusal.why, final=refusal.is_final)
+            hello = new_hello(
+                node=self.identity.id, refused=True, reason=refusal.why, final=refusal.is_final
+            )
             reply.hello.CopyFrom(hello)
         else:
             reply.hello.CopyFrom(self.identity.hello(frame.hello.node))
@@ -399,8 +413,8 @@ class InboundLinks:
 
     def _check(
         self, member: Member | None, frame: peer_pb2.PeerFrame
-    ) -> incarnations.ClaimRefusal | Probe | None:
-        """Return the rejection of a hello, the probe that decides it, or None to accept it."""
+    ) -> incarnations.ClaimRefusal | None:
+        """Return the rejection of a hello whose sender does not fit the topology, or None."""
         if why := self.identity.outdated(frame.hello):
             log.error("peer_refused peer=%s why=%s", frame.hello.node, why)
             return incarnations.ClaimRefusal(why, is_final=True)
@@ -410,16 +424,16 @@ class InboundLinks:
             )
         if dissent := self.identity.dissent(frame):
             return incarnations.ClaimRefusal(dissent, is_final=False)
-        number, hello = member.number, frame.hello
-        if number == self.identity.number:
-            if hello.incarnation == self.identity.incarnation:
-                return None
-            return incarnations.ClaimRefusal(
-                f"{hello.node} is this node's own id, and this node is running", is_final=False
-            )
+        return None
+
+    def _probe_for(self, member: Member, hello: peer_pb2.Hello) -> Probe | None:
+        """Return the probe that shows whether a hello comes from a copy, if it may."""
+        number = member.number
         known = self.identity.known_incarnation(hello.node)
         is_beside = bool(self._others(number, hello))
-        why = incarnations.question(hello.node, known, hello, is_beside=is_beside)
+        why = incarnations.question(
+            hello.node, known, hello, is_beside=is_beside, listed=member.address
+        )
         if why is None:
             return None
         topology = self.identity.topology
@@ -428,8 +442,12 @@ class InboundLinks:
             for other in self._others(number, hello):
                 if not other.is_bulk:
                     other.ask_for_heartbeat()
-        address = self._overrides.get(member.id, member.address)
-        return Probe(address, member, partial(incarnations.refusal_of, known, hello, why))
+        addresses = self.identity.addresses.candidates(member.id, member.address)
+        if member.id in self._overrides:
+            addresses = [self._overrides[member.id]]
+        elif (announced := announced_address(hello)) and announced not in addresses:
+            addresses.append(announced)
+        return Probe(addresses, member, partial(incarnations.refusal_of, known, hello, why))
 
     def _other_live_incarnation(self, number: NodeNumber, hello: peer_pb2.Hello) -> int:
         """Return the id of a different run (incarnation) of this peer that sent a frame recently,

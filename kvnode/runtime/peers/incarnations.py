@@ -12,9 +12,11 @@ Invariants:
 - An incarnation is recorded durably, with its place and start time, before the peer's next link.
 - A permanent rejection names the incarnation that holds the identity, and says what to do.
 - Of two concurrent incarnations, only the one that answers at the node's address can stay.
+- An incarnation at a new place or address is accepted only once it has answered at the node's
+  address, which is the one in the topology or in its own cluster.toml.
 
-Cloned machine images share a machine id and a path. A copy on such a machine is detected only while
-the original is answering.
+Cloned machine images share a machine id and a path. A copy that also has the same host name and
+cluster.toml is detected only while the original is answering.
 """
 
 from __future__ import annotations
@@ -99,6 +101,14 @@ def is_elsewhere(one: str, other: str) -> bool:
     return bool(one and other) and one[:_DIGEST_DIGITS] != other[:_DIGEST_DIGITS]
 
 
+def wrong_node(expected: str, found: str) -> str:
+    """Return the reason to end a connection that has reached another node."""
+    return (
+        f"expected node {expected!r}, but {found!r} answers at its address: if this lasts, check "
+        "the addresses and DNS records of both nodes"
+    )
+
+
 def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
     """Return why a connecting peer must be an outdated copy of the node, or "" if it need not be.
 
@@ -123,7 +133,7 @@ def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
 
 
 def question(
-    node: str, known: Incarnation, hello: peer_pb2.Hello, *, is_beside: bool
+    node: str, known: Incarnation, hello: peer_pb2.Hello, *, is_beside: bool, listed: str = ""
 ) -> str | None:
     """Decide whether to check for a duplicate process before accepting a peer's handshake.
 
@@ -134,6 +144,7 @@ def question(
         known: The newest known incarnation of that node.
         hello: The peer's handshake message.
         is_beside: Whether another incarnation of the node is connected here.
+        listed: The node's address in the topology.
 
     Returns:
         None if the peer can be accepted without a probe. Otherwise the result for the case that no
@@ -142,7 +153,18 @@ def question(
     if hello.incarnation == known.incarnation and not is_beside:
         return None
     why = judge(node, known, hello)
-    return why if why or is_beside or is_elsewhere(hello.place, known.place) else None
+    return why if why or is_beside or _may_have_moved(known, hello, listed) else None
+
+
+def _may_have_moved(known: Incarnation, hello: peer_pb2.Hello, listed: str) -> bool:
+    """Return whether a hello comes from a new incarnation that is not just a restart in place."""
+    if hello.incarnation == known.incarnation:
+        return False
+    has_unknown_past = known == NOBODY and hello.start_number > 1
+    if hello.address and (hello.address != listed or has_unknown_past):
+        return True
+    # The host names are compared too, because they may be all that distinguishes a cloned machine.
+    return bool(hello.place and known.place) and claim_of(hello).place != known.place
 
 
 def refusal_of(
@@ -155,7 +177,7 @@ def refusal_of(
         hello: The peer's handshake message.
         why: The result of `question`: a reason to reject the peer in any case, or "".
         alive: The incarnation that answered the probe, or 0.
-        address: The probed address, for messages.
+        address: The node's address in the topology.
         beside: Another incarnation of the node that recently sent a frame here, or 0.
 
     Returns:
@@ -171,6 +193,14 @@ def refusal_of(
     if beside and not alive:
         hint = "another process is connected with this id; is a copy of its data directory in use?"
         return ClaimRefusal(f"{hello.node} is alive as incarnation {beside:016x}: {hint}", False)
+    if not alive and _may_have_moved(known, hello, address):
+        # This is not final, because a DNS record may still point to the node's previous machine.
+        return ClaimRefusal(
+            f"{hello.node} does not answer at {hello.address or address}, so this process may be a "
+            "copy of it: if the node has moved, correct its DNS record or its address in "
+            "cluster.toml",
+            is_final=False,
+        )
     return None
 
 

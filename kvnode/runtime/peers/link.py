@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn, Protocol
 
@@ -47,7 +48,7 @@ from kvnode.runtime.peers.calls import OutgoingCalls
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvnode.runtime.peers.exchange_codec import payload as exchanged
 from kvnode.runtime.peers.identity import NodeIdentity, level_of
-from kvnode.runtime.peers.incarnations import judge
+from kvnode.runtime.peers.incarnations import judge, wrong_node
 from kvnode.runtime.peers.latches import OutgoingLatches
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.peers.settling_codec import payload as settling
@@ -226,12 +227,21 @@ class Peer:
         limits: Limits,
         detector: FailureDetector,
         report: Callable[[list[PeerStateChange]], None],
+        is_pinned: bool = False,
     ) -> None:
-        """Create the peer. `report` is called with the detector's state changes."""
+        """Create the peer.
+
+        `report` is called with the detector's state changes. `is_pinned` means that the operator
+        has given the address with `--peer`, so that no other is tried.
+        """
         self.number = member.number
         self.id = member.id
         self.region = member.region
+        self.listed_address = address
+        """The address in the topology, or the one that overrides it."""
         self.address = address
+        """The address at which the peer last answered."""
+        self._is_pinned = is_pinned
         self.identity = identity
         self.codec = codec
         self.pump = pump
@@ -263,8 +273,8 @@ class Peer:
         self.epoch = 0
         """The epoch in the peer's latest frame."""
         self.incarnation = 0
-        self._logged_refusal: tuple[str, int] | None = None
-        """The reason and log level of the last refusal, so that each is logged once."""
+        self._logged_refusals: deque[tuple[str, int]] = deque(maxlen=2)
+        """The reason and log level of the last refusal at each address, which is logged once."""
         self._is_behind = False
         """Whether the peer's last handshake showed an older topology, which may not list this
         node.
@@ -320,6 +330,12 @@ class Peer:
         self.link.redial()
         self.bulk.redial()
 
+    def addresses(self) -> list[str]:
+        """Return the addresses to dial, in order."""
+        if self._is_pinned:
+            return [self.listed_address]
+        return self.identity.addresses.candidates(self.id, self.listed_address)
+
     def hello(self) -> bytes:
         """Return the first frame of a stream."""
         frame = self.identity.begin_frame(with_topology=self._is_behind)
@@ -332,6 +348,12 @@ class Peer:
         Raises:
             BadFrame: The peer rejected this node, or this node rejects the peer.
         """
+        # Nothing in the response of another node, or of a copy, may take effect.
+        if frame.hello.node != self.id and (frame.hello.node or not frame.hello.refused):
+            self._complain(wrong_node(self.id, frame.hello.node), logging.WARNING)
+        if why := judge(self.id, self.identity.known_incarnation(self.id), frame.hello):
+            # The rejected process learns the reason when it connects to this node.
+            self._complain(why)
         self.epoch = frame.epoch
         self.identity.take(frame)
         self._is_behind = self.identity.needs_topology(frame)
@@ -345,17 +367,9 @@ class Peer:
             self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
         if self.identity.is_outside:
             self._complain(self.identity.why_isolated, logging.WARNING)
-        if why := self.identity.outdated(frame.hello):
-            self._complain(why)
-        if why := judge(self.id, self.identity.known_incarnation(self.id), frame.hello):
-            # The rejected process learns the reason when it connects to this node.
-            self._complain(why)
-        if frame.hello.node != self.id:
-            self._complain(
-                f"expected node {self.id!r}, but {frame.hello.node!r} answers at {self.address}: "
-                "check the addresses of both nodes"
-            )
-        self._logged_refusal = None
+        if too_old := self.identity.outdated(frame.hello):
+            self._complain(too_old)
+        self._logged_refusals.clear()
         self.identity.on_hello(frame.hello)
         self.identity.on_linked(frame)
         self.incarnation = frame.hello.incarnation
@@ -473,8 +487,8 @@ class Peer:
         self.bulk.end()
 
     def _complain(self, why: str, level: int = logging.ERROR) -> NoReturn:
-        if (why, level) != self._logged_refusal:
-            self._logged_refusal = (why, level)
+        if (why, level) not in self._logged_refusals:
+            self._logged_refusals.append((why, level))
             log.log(level, "peer_refused peer=%s why=%s", self.id, why)
         raise BadFrame(why)
 

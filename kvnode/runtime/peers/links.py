@@ -33,7 +33,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.partners import constantly_watched, peers_after
-from kvnode.core.ring.topology import Member, Topology
+from kvnode.core.ring.topology import Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.forwarding import Target
 from kvnode.runtime.peers.announcements import Announcements
@@ -42,6 +42,7 @@ from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import REQUESTS, Peer
 from kvnode.runtime.peers.publications import PublicationQueue
+from kvnode.runtime.peers.relocation import Relocator
 from kvnode.runtime.pump import Pump
 from kvproto import peer_pb2
 
@@ -63,6 +64,9 @@ class Transport(Protocol):
 
     def disconnect(self, peer: Peer) -> None:
         """End both links to a peer permanently."""
+
+    def probe(self, address: str, node: NodeId, done: Callable[[int], None]) -> None:
+        """Call `done` with the incarnation of a node that answers at an address, or with 0."""
 
 
 class Links:
@@ -109,6 +113,7 @@ class Links:
             on_rescheduled=self._schedule_poll,
         )
         self._announcements = Announcements(limits, now, self._clock.machine_ms())
+        self._relocator = Relocator(identity, pump, transport.probe)
         self._has_quiet_peers = self._is_stopped = False
         self.disk_stall = DiskStall(limits, self._can_be_spared)
         self._wrong_clocks: frozenset[NodeNumber] = frozenset()
@@ -127,7 +132,7 @@ class Links:
         for number, member in wanted.items():
             address = self._overrides.get(member.id, member.address)
             known = self.peers.get(number)
-            if known is not None and known.address != address:
+            if known is not None and address not in (known.listed_address, known.address):
                 self._drop(number, "its address changed")
             elif (
                 known and not known.is_remote and topology.is_remote(self._identity.number, number)
@@ -138,6 +143,7 @@ class Links:
                 self._add(member, address)
             elif why := self._identity.outdated_since_handshake(number):
                 self.peers[number].end(why)
+            self.peers[number].listed_address = address
         constant = constantly_watched(topology, own := self._identity.number)
         self.detector.follow(peers_after(topology, own), constant, self._clock.now_us())
         self._has_quiet_peers = len(constant) < len(self.peers)
@@ -264,6 +270,7 @@ class Links:
             self._pump.watch_disk(self.disk_stall, now)
             if self._identity.skews.wrong != self._wrong_clocks:
                 self._log_clocks()
+            self._relocator.poll()
             self._on_poll()
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)
@@ -311,6 +318,7 @@ class Links:
             limits=self._limits,
             detector=self.detector,
             report=self.report,
+            is_pinned=member.id in self._overrides,
         )
         self.detector.add(member.number, self._clock.now_us(), is_remote=peer.is_remote)
         self._transport.connect(peer)

@@ -35,6 +35,7 @@ from kvproto.tls import TLS
 log = logging.getLogger(__name__)
 
 _HELLO_S = 5.0
+_PROBE_S = 4.0
 SERVICE = "kvnode.v1.Peer"
 
 
@@ -119,13 +120,30 @@ class PeerService:
         if (data := await stream.read()) is None:
             raise BadFrame("the stream ended before its hello, the peer's handshake message")
         handshake = self._links.begin_handshake(data)
-        probe = handshake.probe
-        alive = 0 if probe is None else await self._who_answers(probe.address, probe.member.id)
+        alive = await self._run_probe(handshake)
         await stream.write(self._links.finish_handshake(handshake, alive))
         if handshake.refusal is not None:
             code = Code.PERMISSION_DENIED if handshake.member is None else Code.ALREADY_EXISTS
             raise StreamEnded(code, handshake.refusal.why)
         return handshake
+
+    async def _run_probe(self, handshake: Handshake) -> int:
+        """Return the incarnation that answers the probe, or 0. A rival of the sender goes first."""
+        if (probe := handshake.probe) is None:
+            return 0
+        found = await asyncio.gather(
+            *(self._ask(each, probe.member.id) for each in probe.addresses)
+        )
+        rivals = (each for each in found if each not in (0, handshake.frame.hello.incarnation))
+        return next(rivals, max(found))
+
+    async def _ask(self, address: str, node: NodeId) -> int:
+        """Probe one address. The lookup of an abandoned name must not outlast the handshake."""
+        try:
+            async with asyncio.timeout(_PROBE_S):
+                return await self._who_answers(address, node)
+        except TimeoutError:
+            return 0
 
     async def _read_frames(self, accepted: InboundLink, stream: Stream) -> None:
         accepted.reader = asyncio.current_task()

@@ -11,7 +11,7 @@ Invariants:
   again as soon as it connects to this node, or a network outage seems to have ended.
 - Only a few of those attempts run at a time. Otherwise the nodes of a large cluster that start
   together would overload each other, and all their attempts would time out.
-- An idle stream causes no wake-ups. The kernel notices if its peer has vanished.
+- An idle stream is pinged, so that no proxy or firewall closes it. The pings share their wake-ups.
 """
 
 from __future__ import annotations
@@ -19,13 +19,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
 from kvnode.core.messages.events import PeerMessage
+from kvnode.core.ring.topology import NodeId
 from kvnode.runtime.outbox import Outgoing
 from kvnode.runtime.peers.codec import BadFrame, parse_hello
+from kvnode.runtime.peers.incarnations import who_answers
 from kvnode.runtime.peers.link import Link, Peer, payload
 from kvnode.runtime.sockets import keep_alive
 from kvproto.status import StreamEnded
@@ -52,6 +54,10 @@ _QUIET = 10
 """A bulk stream is pinged if it is in use, and has been silent for this multiple of `silence_ms`.
 The main stream has heartbeats instead.
 """
+_IDLE_PING_S = 4.0
+"""The seconds between pings on an idle stream to a constantly watched peer."""
+_QUIET_IDLE_PING_S = 24.0
+"""The same for all other peers, of which a large cluster has many."""
 
 
 class StreamTransport:
@@ -67,6 +73,7 @@ class StreamTransport:
         self._tls = tls
         self._turns = asyncio.Semaphore(_QUIET_DIALS)
         self._running: dict[Peer, list[asyncio.Task[None]]] = {}
+        self._probes: set[asyncio.Task[int]] = set()
 
     def connect(self, peer: Peer) -> None:
         """Start connecting both links to a peer."""
@@ -80,6 +87,14 @@ class StreamTransport:
         """End both links to a peer permanently."""
         for task in self._running.pop(peer):
             task.cancel()
+
+    def probe(self, address: str, node: NodeId, done: Callable[[int], None]) -> None:
+        """Call `done` with the incarnation of a node that answers at an address, or with 0."""
+        # The task is not in the group, for which a stopping node would wait.
+        task = asyncio.create_task(who_answers(address, node, tls=self._tls))
+        self._probes.add(task)
+        task.add_done_callback(self._probes.remove)
+        task.add_done_callback(lambda _: None if task.cancelled() else done(task.result()))
 
 
 class Dialler:
@@ -110,7 +125,8 @@ class Dialler:
         self._peer = peer
         self._link = link
         self._tls = tls
-        self._last_why = ""
+        self._last_why: dict[str, str] = {}
+        """Why the last attempt at each address failed, so that a reason is logged once."""
 
     async def run(self) -> None:
         """Connect, serve the stream and reconnect, until the peer is dropped."""
@@ -119,7 +135,9 @@ class Dialler:
                 await self._turns.acquire()
                 self._turn_timer = asyncio.get_running_loop().call_later(_HOLD_S, self._end_turn)
             self._is_wanted.clear()
-            await self._serve_once()
+            for address in self._peer.addresses():
+                if await self._serve_once(address):
+                    break
             await self._back_off()
 
     def _end_turn(self) -> None:
@@ -144,29 +162,32 @@ class Dialler:
                 async with asyncio.timeout(share * (pause_s - self._shortest_s)):
                     await self._is_wanted.wait()
 
-    async def _serve_once(self) -> None:
+    async def _serve_once(self, address: str) -> bool:
+        """Dial an address and serve the stream. Return whether the handshake had succeeded."""
         peer, link = self._peer, self._link
         try:
             link.stream = stream = await dial(
-                peer.address,
+                address,
                 f"/kvnode.v1.Peer/{link.kind}",
                 timeout_s=max(peer.limits.silence_ms / 1_000, 0 if peer.is_constant else _HELLO_S),
                 quiet_s=_QUIET * peer.limits.silence_ms / 1_000,
                 tls=self._tls,
             )
             keep_alive(stream.ping_on_demand())
-            await self._serve(stream)
+            await self._serve(stream, address)
         except (StreamEnded, BadFrame, TimeoutError) as exc:
             why = "the handshake timed out" if isinstance(exc, TimeoutError) else str(exc)
-            if why != self._last_why:
-                self._last_why = why
+            if why != self._last_why.get(address):
+                self._last_why[address] = why
                 log.info("link_lost peer=%s kind=%s why=%s", peer.id, link.kind, why)
         finally:
             self._end_turn()
+            was_open = link.is_open
             link.end()
             link.on_closed()
+        return was_open
 
-    async def _serve(self, stream: ClientEnd) -> None:
+    async def _serve(self, stream: ClientEnd, address: str) -> None:
         peer, link = self._peer, self._link
         async with asyncio.timeout(_HELLO_S):
             await stream.write(peer.hello())
@@ -174,6 +195,7 @@ class Dialler:
                 raise BadFrame("the stream ended")
         known = peer.incarnation
         peer.on_hello(parse_hello(data))
+        peer.address = address
         if peer.incarnation == known and self._pause_s > _BACKOFF * self._shortest_s:
             # The peer was running all along, so the other unreachable ones may be back too.
             for other in self._peers:
@@ -194,10 +216,11 @@ class Dialler:
             lambda: peer.in_flight.response_time.ms - peer.round_trip_us / 1_000,
             peer.limits,
         )
-        self._last_why = ""
+        self._last_why.clear()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._write(stream, outgoing))
+                tasks.create_task(self._ping_while_idle(stream))
                 link.on_opened(outgoing)
                 await stream.read_each(peer.on_frame)
                 raise BadFrame("the stream ended")
@@ -211,6 +234,16 @@ class Dialler:
             # Raise here and not in an `except*` block, which before Python 3.11.4 wraps the
             # exception in another group.
             raise _first(group) from None
+
+    async def _ping_while_idle(self, stream: ClientEnd) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            period_s = _IDLE_PING_S if self._peer.is_constant else _QUIET_IDLE_PING_S
+            # All streams wake at multiples of the period. The margin allows for an early timer.
+            margin_s = period_s / 8
+            await asyncio.sleep(period_s + margin_s - (loop.time() + margin_s) % period_s)
+            if loop.time() - stream.received_at > margin_s:
+                stream.ping_nowait()
 
     async def _write(self, stream: ClientEnd, outgoing: Outgoing[PeerMessage]) -> None:
         await outgoing.run(stream.write, stream)

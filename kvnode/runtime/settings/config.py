@@ -73,7 +73,8 @@ __all__ = [
 ]
 
 _HEADING = (
-    "# Cluster {} as its nodes agreed on it (epoch {}). Nodes read only [limits] and `data` here.\n"
+    "# Cluster {} as its nodes agreed on it (epoch {}). "
+    "Nodes read only [limits], `address` and `data` here.\n"
 )
 _HEADING_EPOCH = re.compile(r"^# Cluster .* agreed on it \(epoch (\d{1,20})\)", re.MULTILINE)
 """Extracts the epoch from the first comment of a generated cluster.toml, also from release

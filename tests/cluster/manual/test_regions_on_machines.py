@@ -73,9 +73,7 @@ def test_a_node_is_added_replaced_removed_and_moved(operator):
     file = operator.root / "n2/cluster.toml"
     file.write_text(file.read_text().replace(operator.address(2), operator.address(9)))
     operator.restart("n2")
-    move = operator.localize("kvnode set n2 --address 10.0.0.9:7001")
-    operator.await_log("n2", f"`{move}`")
-    operator.run(move, flags=REMOTE)
+    operator.await_log("n2", "address_changed")
     check(operator, **eu, n5="us")
 
 

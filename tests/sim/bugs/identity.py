@@ -39,7 +39,7 @@ def _copied_directory_accepted() -> Sequence[Place]:
     the original under the same node id.
     """
     judged = (incarnations, "judge", lambda node, known, hello: "")
-    return [judged, (incarnations, "question", lambda node, known, hello, *, is_beside: None)]
+    return [judged, (incarnations, "question", lambda node, known, hello, **_: None)]
 
 
 @mutant("added nodes bootstrap a second cluster", breaks="one-cluster", seed=131)

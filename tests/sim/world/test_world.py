@@ -393,17 +393,16 @@ def test_copy_of_a_running_node_exits(seed: int) -> None:
     assert cluster.hosts[3].incarnation is first
 
 
-def test_original_node_exits_if_its_copy_started_while_it_was_down(seed: int) -> None:
-    # Peers remember on which machine the node last ran.
+def test_copy_that_started_while_its_original_was_down_exits_when_that_returns(seed: int) -> None:
     cluster = Cluster(seed, keyspace=Keyspace(name="default"))
     cluster.run(S)
     cluster.hosts[3].stop()
     cluster.run(S)
     ghost = cluster.copy_identity(3)
     cluster.run(5 * S)
-    assert ghost.incarnation is not None  # indistinguishable from a move to another machine
+    assert ghost.incarnation is not None  # It may have moved, and be waiting for its DNS record.
     cluster.hosts[3].start()
     cluster.run(5 * S)
-    assert cluster.hosts[3].incarnation is None
-    assert "last ran at machine" in cluster.hosts[3].why_ended
-    assert ghost.incarnation is not None
+    assert cluster.hosts[3].incarnation is not None
+    assert ghost.incarnation is None
+    assert "n3 is alive" in ghost.why_ended

@@ -436,6 +436,10 @@ class Transport:
                 text = f"seed {self._world.seed}: node {identity.number} was told of another life"
                 raise Broken("5-lost-life-is-doubted", f"{text} of its own, and counts")
 
+    def probe(self, address: str, node: str, done: Callable[[int], None]) -> None:
+        """Report the incarnation that answers at a simulated address."""
+        done(self._who_answers(int(address.rpartition(":")[2])))
+
     def _who_answers(self, number: NodeNumber) -> int:
         """Return the incarnation that answers at a member's address; 0 if none does."""
         there, network = self._world.host_at(number), self._world.network

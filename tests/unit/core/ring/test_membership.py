@@ -34,6 +34,14 @@ def states(topology: Topology) -> dict[str, str]:
     return {member.id: member.state.value for member in topology.members}
 
 
+def test_members_can_trade_addresses_but_not_share_one() -> None:
+    one, two, three = (member.address for member in born(3).members)
+    traded = after(born(3), SetNode("n1", two), SetNode("n2", one))
+    assert [member.address for member in traded.members] == [two, one, three]
+    with pytest.raises(InvalidChange, match="already the address of n3"):
+        after(born(3), SetNode("n1", two), SetNode("n2", three))
+
+
 def test_new_member_gets_the_next_number_and_votes_only_once_it_has_joined() -> None:
     joining = after(born(5), SIX)
     six = joining.member("n6")

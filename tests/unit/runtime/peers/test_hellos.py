@@ -32,6 +32,7 @@ def test_backoff_is_cut_short_once_the_node_has_joined(
 ) -> None:
     monkeypatch.setattr(transport, "_OUTSIDE_S", 3_600.0)
     peer = Mock(limits=Limits(), identity=Mock(is_outside=True), is_dropped=False, dials=0)
+    peer.addresses = lambda: ["n2:7001"]
     main = link.Link(peer, link.LINK)
 
     async def dial(*_: object, **__: object) -> None:

@@ -59,8 +59,19 @@ def test_move_restart_and_confirmed_restore_are_accepted(reported: dict[str, Any
         ({"start_number": 6, "place": HERE}, True, True),
         ({"start_number": 6}, False, True),
         ({}, False, True),
+        ({"start_number": 6, "place": HERE, "address": "other:7001"}, False, True),
+        ({"start_number": 6, "place": HERE.replace("box", "clone")}, False, True),
     ],
-    ids=["itself", "itself beside", "a restart", "a restart beside", "a move", "a copy"],
+    ids=[
+        "itself",
+        "itself beside",
+        "a restart",
+        "a restart beside",
+        "a move",
+        "a copy",
+        "a new address",
+        "a cloned machine",
+    ],
 )
 def test_address_is_probed_whenever_the_claimant_may_be_a_copy(
     reported: dict[str, Any], is_beside: bool, is_asked: bool
@@ -79,12 +90,12 @@ def test_address_is_probed_whenever_the_claimant_may_be_a_copy(
         ("it is old", 33, 0, True),
         ("it is old", 0, 0, True),
         ("", 0, 22, False),
-        ("", 0, 0, None),
+        ("", 0, 0, False),
         ("", 33, 22, None),
     ],
     ids=[
         "another answers", "a copy", "a copy at its address", "a copy of who is down",
-        "nobody answers", "the other is gone", "it answers itself",
+        "nobody answers", "it is not at the address", "it answers itself",
     ],
 )  # fmt: skip
 def test_of_two_incarnations_the_one_at_the_nodes_address_stays(

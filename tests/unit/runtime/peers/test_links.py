@@ -222,6 +222,7 @@ def test_cancellation_at_the_moment_a_stream_breaks_stops_the_link(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     peer = Mock(limits=Limits(), identity=Mock(is_outside=False), is_dropped=False)
+    peer.addresses = lambda: ["n2:7001"]
 
     async def dial(*_: object, **__: object) -> Mock:
         peer.is_dropped = bool(peer.hello.called)  # a second time: let the test end

@@ -26,6 +26,7 @@ class Unreachable:
         self.links = [link.Link(peer, link.LINK) for peer in peers]
         for peer, its in zip(peers, self.links, strict=True):
             peer.link = its
+            peer.addresses.return_value = [peer.address]
         monkeypatch.setattr(transport, "dial", self._dial)
         self.tasks = [
             asyncio.create_task(transport.Dialler(peer, peer.link, None, peers, turns).run())

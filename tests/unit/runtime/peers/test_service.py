@@ -397,15 +397,35 @@ async def test_higher_start_from_another_place_is_a_copy_if_the_known_incarnatio
         assert site.identity.known("n2") == (1, PEER_INCARNATION)
 
 
-@pytest.mark.parametrize("answers", [0, 33], ids=["nobody", "the claimant"])
-async def test_higher_start_from_another_place_is_a_move_if_the_known_incarnation_is_gone(
-    answers: int,
-) -> None:
+async def test_higher_start_from_another_place_is_a_move_once_it_answers_at_the_address() -> None:
     async with Site() as site:
         site.identity.on_hello(hello(place=HERE).hello)
-        answering(site, answers)
+        answering(site, 0)
+        assert not (await refused(site, incarnation=33, start=2, place=THERE)).final
+        assert site.identity.known("n2") == (1, PEER_INCARNATION)
+        answering(site, 33)
         await linked(site, incarnation=33, start=2, place=THERE)
         assert site.identity.known_incarnation("n2").place == THERE
+
+
+@pytest.mark.parametrize(
+    "claim",
+    [{"receiver": "n3", "place": HERE}, {"known_incarnation": 77, "place": HERE}, {"place": THERE}],
+    ids=["for another node", "for another node, from 0.5.0", "from a copy"],
+)
+async def test_misdirected_hello_changes_neither_the_store_nor_the_topology(claim) -> None:
+    async with Site() as site:
+        site.identity.on_hello(hello(place=HERE).hello)
+        site.identity.on_hello(hello("n3", incarnation=77).hello)
+        answering(site, 0)
+        written = site.engine.written
+        first = hello(incarnation=33, start=2, epoch=2, **{"known_incarnation": 5} | claim)
+        first.topology.CopyFrom(encode_topology(replace(topology(), epoch=2)))
+        talk = site.open("Peer/Link")
+        await talk.send(first)
+        answer = (await next_response(talk)).hello
+        assert (answer.refused, answer.final) == (True, False)
+        assert (site.engine.written, site.identity.topology.epoch) == (written, 1)
 
 
 async def test_incarnation_at_the_nodes_address_replaces_a_connected_copy() -> None:
@@ -425,7 +445,7 @@ async def test_incarnation_at_the_nodes_address_replaces_a_connected_copy() -> N
 async def test_copy_of_a_node_that_is_down_is_rejected_unless_restored() -> None:
     async with Site() as site:
         site.identity.on_hello(hello(start=2, place=HERE).hello)
-        asked = answering(site, 0)
+        asked = answering(site, 33)
         no = await refused(site, incarnation=33, start=2, place=THERE)
         assert no.final
         assert "last ran at box:/n2 (restart counter 2" in no.reason
