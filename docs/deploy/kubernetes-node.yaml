@@ -37,7 +37,7 @@ spec:
           resources:
             requests: {cpu: "1", memory: 1Gi}
           # /live succeeds while the node starts, rebuilds its store or waits to join, so Kubernetes
-          # does not kill it however long that takes. /ready succeeds once it serves requests.
+          # does not kill it however long that takes. /ready succeeds once it has caught up.
           startupProbe:
             httpGet: {path: /live, port: 8001, scheme: HTTPS}
             periodSeconds: 2

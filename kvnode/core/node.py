@@ -29,6 +29,8 @@ from kvnode.core.jobs.conflicts.restoring import restore
 from kvnode.core.jobs.eviction.evictor import EVICTION_DELAY_US
 from kvnode.core.jobs.journal.responder import JournalResponder
 from kvnode.core.jobs.rebalance.rebalancer import DiskUsage
+from kvnode.core.jobs.rejoin.contact import ContactCheck
+from kvnode.core.jobs.rejoin.progress import RejoinProgress
 from kvnode.core.keys import StorageKey
 from kvnode.core.membership.liveness.active_peers import ActivePeers, PeerChange
 from kvnode.core.membership.liveness.clock_skew import ClockSkews
@@ -38,6 +40,7 @@ from kvnode.core.membership.paxos.proposer import Proposer
 from kvnode.core.messages.background import (
     BackgroundRequests,
     BackgroundResponses,
+    ContactRequest,
     SpaceReport,
 )
 from kvnode.core.messages.events import (
@@ -194,6 +197,10 @@ class Node:
         self.handoff, self.integrity = background.handoff, background.integrity
         self.rebalancer, self.jobs = background.rebalancer, background.supervisor
         self.evictor = background.evictor
+        self.contact = ContactCheck(self.runner, self.replica, self.coordinator, hints)
+        self.rejoin = RejoinProgress(
+            self.replica, self.coordinator, self.contact, self.proposer, background.schedule.copies
+        )
         self.skews = ClockSkews(
             number, members=len(topology.members), max_skew_ms=limits.max_skew_ms
         )
@@ -492,6 +499,8 @@ class Node:
                 self.journal_responder.on_request(sender, request, self._out)
             elif isinstance(request, SpaceReport):
                 self.space.on_report(sender, request)
+            elif isinstance(request, ContactRequest):
+                self.contact.on_request(sender, request, self._out)
             else:
                 self._wake_services()
                 self.jobs.on_request(sender, request)
@@ -551,6 +560,7 @@ class Node:
             case PeerBallots(sender, ballots):
                 self.proposer.on_ballots(sender, ballots, self.replica.batch, self._out)
             case PeerStatus(sender, status):
+                self.contact.on_status(sender)
                 self.jobs.run(self.rebalancer.job, self.rebalancer.on_status, sender, status)
             case ConflictsRestored():
                 restore(self.replica, event, self._out)
@@ -599,11 +609,13 @@ class Node:
                 self.journal_responder.has_met_peer = True
                 self.coordinator.on_peer_up(node)
                 self.jobs.on_up(node)
+                self.contact.on_up(node)
             case PeerDown(node):
                 self.space.on_peer_changed(node, is_up=False)
                 self.coordinator.on_peer_down(node)
                 self.pages.on_peer_unavailable()
                 self.jobs.on_down(node)
+                self.contact.on_down(node)
             case PeerSuspect(node):
                 self.coordinator.on_peer_suspect(node)
                 self.pages.on_peer_unavailable()

@@ -87,8 +87,8 @@ from kvnode.storage.port import Position
 log = logging.getLogger(__name__)
 
 _LINK_WAIT_S = 1.5
-"""A starting node becomes ready once it is connected to all peers, or when no further peer has come
-up for this many seconds.
+"""A starting node reports that it serves once it is linked with all peers, or when no further peer
+has come up for this many seconds.
 """
 _DRAIN_POLL_S = 0.01
 _JOIN_POLL_S = 0.5
@@ -374,7 +374,7 @@ class Server:
             work = (self._orphans.run(), leaving, page.run(self._ticker), self._watch_folder())
             watches = (self._poll(health), diagnosis.run(self._ticker), watch(self._gate))
             chores = [tasks.create_task(each) for each in (*work, *watches)]
-            await self._become_ready(stop)
+            await self._finish_starting(stop)
             chores.append(tasks.create_task(self._log_once_serving()))
             await stop.wait()
             deadline = time.monotonic() + self._limits.drain_ms / 1_000
@@ -388,10 +388,16 @@ class Server:
     async def _poll(self, health: Health) -> None:
         """Run the frequent checks on every tick, until cancelled."""
         while True:
+            self._poll_rejoin()
             await health.poll()
             await self._ticker.sleep(0)
             self._redis.poll()
             self._clients.forwarder.poll()
+
+    def _poll_rejoin(self) -> None:
+        # A peer that has yet to connect may know that this node's store is outdated.
+        if self.readiness.state != "starting":
+            self.readiness.why_rejoining = self.node.rejoin.poll()
 
     async def _watch_folder(self) -> None:
         """Raise when the data directory disappears.
@@ -486,20 +492,22 @@ class Server:
         self._site.registry.register(KeyspaceMetrics(self.node))
         self._site.registry.register(self._regions)
 
-    async def _become_ready(self, stop: asyncio.Event) -> None:
+    async def _finish_starting(self, stop: asyncio.Event) -> None:
         self.readiness.begin("the node is connecting to its peers")
         up, deadline = 0, time.monotonic() + _LINK_WAIT_S
         while not stop.is_set() and time.monotonic() < deadline:
             peers = self._links.peers.values()
             if (now_up := sum(peer.is_up for peer in peers)) > up:
                 up, deadline = now_up, time.monotonic() + _LINK_WAIT_S
-            if now_up == len(peers) or self.identity.is_outside:
+            is_linked = now_up == len(peers) and not self.node.rejoin.missing_links()
+            if is_linked or self.identity.is_outside:
                 break
             await asyncio.sleep(_DRAIN_POLL_S * (1 + (len(peers) - now_up) // 4))
         if self._gate is not None:
             self._gate.open()
         if self._limits.memory_store_bytes:
             await self._refill(stop)
+        self.readiness.why_rejoining = self.node.rejoin.poll()
         self.readiness.open()
         if why := self.identity.why_isolated:
             log.warning("not_ready why=%s", why)
@@ -518,16 +526,13 @@ class Server:
 
     async def _refill(self, stop: asyncio.Event) -> None:
         """Wait until a node in memory has its data back, so that the next node may restart."""
-        proofs = self.node.replica.proofs
         while not stop.is_set():
             is_expelled = self.node.number in self.node.topology.expelled
-            if proofs.is_refilled or (self.identity.why_isolated and not is_expelled):
+            doing = self.node.rejoin.missing_data()
+            if not doing or (self.identity.why_isolated and not is_expelled):
                 return
-            down = self._links.peers.keys() - self.node.coordinator.reachable
-            needed = down.difference(self.node.topology.expelled)
-            doing = "the node is refilling its memory, which needs the other replicas"
-            advice = "; start each node that is down" if needed else ""
-            self.readiness.begin(self.node.coordinator.naming_down(doing, needed) + advice)
+            self.readiness.begin(doing)
+            self.readiness.progress = self.node.rejoin.refilled()
             await asyncio.sleep(_DRAIN_POLL_S)
 
     async def _drain(self, health: Health, deadline: float) -> None:
@@ -618,5 +623,6 @@ class Server:
     def _on_proven(self) -> None:
         if self.node.replica.is_proven:
             log.info("partitions_proven")
+            self._poll_rejoin()
         if may_forget_old(self.node):
             self._chore = asyncio.create_task(clean_up_after_rebuild(self._folder.store_path))

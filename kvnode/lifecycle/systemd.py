@@ -2,7 +2,7 @@
 
 This carries the same information as `/live` and `/ready`. systemd restarts a stalled node, and
 `systemctl status` shows what a node is waiting for. READY=1 is sent from the first message on,
-because the nodes of a new cluster wait for each other and systemd must not wait for that.
+because systemd must wait neither for the other nodes of a new cluster nor for a long refill.
 
 Nothing is sent unless systemd set NOTIFY_SOCKET. Send errors are ignored.
 """
@@ -42,6 +42,6 @@ def _notify_loop(address: str, readiness: Readiness, every_s: float, over: threa
 
 def words(readiness: Readiness) -> str:
     """Return the sd_notify message for the node's current state."""
-    status = " ".join((readiness.why_not or "accepting requests").split())
+    status = " ".join((readiness.why_not_ready or "accepting requests").split())
     watchdog = "WATCHDOG=1\n" if readiness.is_live() else ""
     return f"READY=1\n{watchdog}STATUS={status}\n"

@@ -2869,6 +2869,7 @@ class Status(_message.Message):
     RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     AILMENTS_FIELD_NUMBER: _builtins.int
     UNPROVEN_FIELD_NUMBER: _builtins.int
+    WHY_NOT_READY_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     cluster: _builtins.str
     epoch: _builtins.int
@@ -2910,6 +2911,8 @@ class Status(_message.Message):
     """Until puts are refused, at the recent rate. Unset unless the disk is filling."""
     reserve_bytes: _builtins.int
     """The node refuses puts while `free_bytes` is below this. 0 before 0.5.0."""
+    why_not_ready: _builtins.str
+    """The reason that /ready gives. Empty if the node is ready, and before 0.6.0."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]: ...
     @_builtins.property
@@ -2975,10 +2978,11 @@ class Status(_message.Message):
         reserve_bytes: _builtins.int = ...,
         ailments: _abc.Iterable[Global___Ailment] | None = ...,
         unproven: _abc.Iterable[_builtins.int] | None = ...,
+        why_not_ready: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "configured", b"configured", "disk_days_left", b"disk_days_left"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "address", b"address", "ailments", b"ailments", "blocked_tombstones", b"blocked_tombstones", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "configured", b"configured", "disk_days_left", b"disk_days_left", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "region", b"region", "region_links", b"region_links", "reserve_bytes", b"reserve_bytes", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven", b"unproven", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left", "address", b"address", "ailments", b"ailments", "blocked_tombstones", b"blocked_tombstones", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "configured", b"configured", "disk_days_left", b"disk_days_left", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "keyspaces", b"keyspaces", "limits", b"limits", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "region", b"region", "region_links", b"region_links", "reserve_bytes", b"reserve_bytes", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven", b"unproven", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why", "why_not_ready", b"why_not_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_days_left: _TypeAlias = _typing.Literal["disk_days_left"]  # noqa: Y015
     _WhichOneofArgType__disk_days_left: _TypeAlias = _typing.Literal["_disk_days_left", b"_disk_days_left"]  # noqa: Y015
@@ -3371,6 +3375,7 @@ class HintLedger(_message.Message):
     DELIVERED_FIELD_NUMBER: _builtins.int
     DROPPED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    NEWEST_MS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     pending: _builtins.int
     bytes: _builtins.int
@@ -3380,6 +3385,8 @@ class HintLedger(_message.Message):
     """This field and the following ones count since the node started."""
     refused: _builtins.int
     """Hints that were refused for lack of space."""
+    newest_ms: _builtins.int
+    """As `oldest_ms`, for the newest pending hint. 0 before 0.6.0."""
     @_builtins.property
     def dropped(self) -> _containers.RepeatedCompositeFieldContainer[Global___HintsDropped]: ...
     def __init__(
@@ -3392,10 +3399,11 @@ class HintLedger(_message.Message):
         delivered: _builtins.int = ...,
         dropped: _abc.Iterable[Global___HintsDropped] | None = ...,
         refused: _builtins.int = ...,
+        newest_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "delivered", b"delivered", "dropped", b"dropped", "oldest_ms", b"oldest_ms", "owner", b"owner", "pending", b"pending", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "delivered", b"delivered", "dropped", b"dropped", "newest_ms", b"newest_ms", "oldest_ms", b"oldest_ms", "owner", b"owner", "pending", b"pending", "refused", b"refused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3460,10 +3468,17 @@ class Convergence(_message.Message):
     ROOT_FIELD_NUMBER: _builtins.int
     EXCHANGES_FIELD_NUMBER: _builtins.int
     UNDER_REPLICATED_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    NOW_US_FIELD_NUMBER: _builtins.int
+    COMPARISONS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     epoch: _builtins.int
     exchanges: _builtins.int
     """The anti-entropy exchanges in progress."""
+    incarnation: _builtins.int
+    """As in Status. This field and the following ones are not set before 0.6.0."""
+    now_us: _builtins.int
+    """The monotonic time of the node's process."""
     @_builtins.property
     def hints(self) -> _containers.RepeatedCompositeFieldContainer[Global___HintLedger]:
         """Only the nodes for which hints are pending."""
@@ -3492,6 +3507,8 @@ class Convergence(_message.Message):
     def under_replicated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The partitions with fewer replicas than the members could hold."""
 
+    @_builtins.property
+    def comparisons(self) -> _containers.RepeatedCompositeFieldContainer[Global___Comparison]: ...
     def __init__(
         self,
         *,
@@ -3505,14 +3522,48 @@ class Convergence(_message.Message):
         root: _abc.Iterable[_builtins.int] | None = ...,
         exchanges: _builtins.int = ...,
         under_replicated: _abc.Iterable[_builtins.int] | None = ...,
+        incarnation: _builtins.int = ...,
+        now_us: _builtins.int = ...,
+        comparisons: _abc.Iterable[Global___Comparison] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "exchanges", b"exchanges", "hints", b"hints", "n", b"n", "node", b"node", "partition", b"partition", "root", b"root", "under_replicated", b"under_replicated", "unknown", b"unknown", "unproven", b"unproven"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["comparisons", b"comparisons", "epoch", b"epoch", "exchanges", b"exchanges", "hints", b"hints", "incarnation", b"incarnation", "n", b"n", "node", b"node", "now_us", b"now_us", "partition", b"partition", "root", b"root", "under_replicated", b"under_replicated", "unknown", b"unknown", "unproven", b"unproven"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Convergence: _TypeAlias = Convergence  # noqa: Y015
+
+@_typing.final
+class Comparison(_message.Message):
+    """The latest complete anti-entropy comparison that a node has initiated. Both replicas have all writes of the partition
+    that either of them had when it began.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    PEER_FIELD_NUMBER: _builtins.int
+    BEGAN_US_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    peer: _builtins.int
+    """The number of the other replica."""
+    began_us: _builtins.int
+    """On the clock of `now_us`."""
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        peer: _builtins.int = ...,
+        began_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_us", b"began_us", "partition", b"partition", "peer", b"peer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Comparison: _TypeAlias = Comparison  # noqa: Y015
 
 @_typing.final
 class StartRepairRequest(_message.Message):

@@ -1037,6 +1037,7 @@ class ExchangeAsks(_message.Message):
     EVICT_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     SPACE_FIELD_NUMBER: _builtins.int
+    CONTACTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def roots(self) -> _containers.RepeatedCompositeFieldContainer[Global___AskRoots]: ...
     @_builtins.property
@@ -1065,6 +1066,10 @@ class ExchangeAsks(_message.Message):
     def space(self) -> _containers.RepeatedCompositeFieldContainer[Global___SpaceReport]:
         """Never sent to a release before 0.5.0."""
 
+    @_builtins.property
+    def contacts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ids of requests for a ContactReport. Never sent to a release before 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -1077,10 +1082,11 @@ class ExchangeAsks(_message.Message):
         evict: _abc.Iterable[Global___EvictKeys] | None = ...,
         copies: _abc.Iterable[Global___JournalCopy] | None = ...,
         space: _abc.Iterable[Global___SpaceReport] | None = ...,
+        contacts: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "evict", b"evict", "hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "space", b"space", "take_over", b"take_over", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contacts", b"contacts", "copies", b"copies", "evict", b"evict", "hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "space", b"space", "take_over", b"take_over", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1387,6 +1393,7 @@ class ExchangeTells(_message.Message):
     SLICES_FIELD_NUMBER: _builtins.int
     JOURNALS_FIELD_NUMBER: _builtins.int
     WAKES_FIELD_NUMBER: _builtins.int
+    CONTACTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def roots(self) -> _containers.RepeatedCompositeFieldContainer[Global___TellRoots]: ...
     @_builtins.property
@@ -1401,6 +1408,8 @@ class ExchangeTells(_message.Message):
     def wakes(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalFilter]:
         """The receiver's subscriptions that a new entry has matched."""
 
+    @_builtins.property
+    def contacts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContactReport]: ...
     def __init__(
         self,
         *,
@@ -1410,14 +1419,46 @@ class ExchangeTells(_message.Message):
         slices: _abc.Iterable[Global___TellSlice] | None = ...,
         journals: _abc.Iterable[Global___JournalResponse] | None = ...,
         wakes: _abc.Iterable[Global___JournalFilter] | None = ...,
+        contacts: _abc.Iterable[Global___ContactReport] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "slices", b"slices", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contacts", b"contacts", "hashes", b"hashes", "journals", b"journals", "keys", b"keys", "roots", b"roots", "slices", b"slices", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExchangeTells: _TypeAlias = ExchangeTells  # noqa: Y015
+
+@_typing.final
+class ContactReport(_message.Message):
+    """The sender's view of the receiver (kvnode.core.jobs.rejoin.contact)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    HINTS_FIELD_NUMBER: _builtins.int
+    HEALTHY_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    hints: _builtins.int
+    """The hints that the sender holds for the receiver."""
+    @_builtins.property
+    def healthy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The members that the sender reaches and does not suspect."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        hints: _builtins.int = ...,
+        healthy: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthy", b"healthy", "hints", b"hints", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ContactReport: _TypeAlias = ContactReport  # noqa: Y015
 
 @_typing.final
 class JournalFilter(_message.Message):

@@ -109,6 +109,7 @@ JOBS = (
     Job("size thresholds", (
         "tests/cluster/thresholds/test_values.py", "tests/cluster/thresholds/test_versions.py",
     )),
+    Job("orchestrated cluster", ("tests/cluster/manual/test_orchestrated.py",)),
     Job("sick nodes", ("tests/cluster/faults/test_sick_node.py",)),
     Job("slow disk", (f"{SLOW}::test_no_request_waits_for_a_single_slow_disk",)),
     Job("halted nodes", (

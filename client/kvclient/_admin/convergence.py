@@ -160,6 +160,15 @@ def outstanding(topology: Topology, answers: Mapping[str, pb.Convergence | None]
 def _differences(
     topology: Topology, responses: Mapping[str, pb.Convergence]
 ) -> Iterator[Difference]:
+    for partition, n, groups in replica_groups(topology, responses):
+        if len(groups) > 1 or None in groups:
+            yield Difference(partition, n, tuple(map(tuple, groups.values())))
+
+
+def replica_groups(
+    topology: Topology, responses: Mapping[str, pb.Convergence]
+) -> Iterator[tuple[int, int, dict[int | None, list[str]]]]:
+    """Yield each partition and n, with the responding replicas grouped by their Merkle roots."""
     names = {member.number: member.id for member in topology.members}
     roots = {node: _roots(answer) for node, answer in responses.items()}
     unknown = {node: frozenset(answer.unknown) for node, answer in responses.items()}
@@ -171,8 +180,7 @@ def _differences(
                     # A replica that reports no Merkle root for the partition is using a different
                     # topology.
                     parties.setdefault(roots[node].get((partition, n)), []).append(node)
-            if len(parties) > 1 or None in parties:
-                yield Difference(partition, n, tuple(map(tuple, parties.values())))
+            yield partition, n, parties
 
 
 def _roots(answer: pb.Convergence) -> dict[tuple[int, int], int]:

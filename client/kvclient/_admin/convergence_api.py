@@ -56,9 +56,9 @@ class ConvergenceApi:
     def wait_converged(
         self, timeout: float = CONVERGE_TIMEOUT_S, *, watch: Watch | None = None
     ) -> None:
-        """Wait until no hints are pending, every replica has caught up, and all replicas are equal.
+        """Wait until everything that was written before the call is on all its replicas.
 
-        While clients keep writing, there may never be such a moment. The call also waits for
+        Clients may keep writing meanwhile. The call needs every node, and also waits for
         rebalancing to create missing replicas.
 
         Args:

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvclient._admin.convergence import Convergence, HintLedger, ledger_of, outstanding
+from kvclient._admin.write_barrier import WriteBarrier
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import PermissionDenied, Reply, Timeout
 from kvproto import kv_pb2 as pb
@@ -45,19 +46,20 @@ async def fetch_hints(cluster: ClusterConnection, timeout_s: float) -> Ledgers:
 async def fetch_convergence(cluster: ClusterConnection, timeout_s: float) -> Convergence:
     """Return the convergence report, and trigger repairs if the user is allowed to."""
     try:
-        return await _convergence(cluster, timeout_s, triggers_repair=True)
+        answers = await _poll(cluster, timeout_s, triggers_repair=True)
     except PermissionDenied:
-        return await _convergence(cluster, timeout_s, triggers_repair=False)
+        answers = await _poll(cluster, timeout_s, triggers_repair=False)
+    return outstanding(cluster.topology, answers)
 
 
-async def _convergence(
+async def _poll(
     cluster: ClusterConnection, timeout_s: float, *, triggers_repair: bool
-) -> Convergence:
+) -> dict[str, pb.Convergence | None]:
     request = pb.GetConvergenceRequest(kick=triggers_repair)
     answers = await cluster.call_members("GetConvergence", request, pb.Convergence, timeout_s)
     if any(answer is not None and answer.epoch > cluster.epoch for answer in answers.values()):
         await cluster.refresh(timeout_s)
-    return outstanding(cluster.topology, answers)
+    return answers
 
 
 async def poll_until_converged(
@@ -69,12 +71,14 @@ async def poll_until_converged(
     pause_s = bounds.converge_first_ms / 1000
     triggered_at = float("-inf")
     reported: Convergence | None = None
+    barrier = WriteBarrier()
     while True:
         now = loop.time()
         triggers_repair = now - triggered_at >= bounds.converge_most_ms / 1000
         triggered_at = now if triggers_repair else triggered_at
         answer_s = max(0.001, min(ANSWER_S, deadline - now))
-        found = await _convergence(cluster, answer_s, triggers_repair=triggers_repair)
+        answers = await _poll(cluster, answer_s, triggers_repair=triggers_repair)
+        found = barrier.outstanding(cluster.topology, answers)
         if found.is_reached:
             return
         if watch is not None:

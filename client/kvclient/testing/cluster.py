@@ -369,7 +369,7 @@ class Cluster:
             if (pid := node.revive()) is not None:
                 self._relay.watch(pid)
         for node in nodes:
-            until(node.is_ready, timeout_s, f"{node.files.id} is not ready")
+            node.wait_ready(timeout_s)
 
     def kill(self, *names: str, signal: int = SIGKILL) -> None:
         """Send a signal to nodes. After SIGKILL or SIGTERM, wait until they have exited.

@@ -20,12 +20,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import Literal, TypeAlias
 
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, NodeFiles
 from kvclient.testing.ports import HTTP_PORT_OFFSET
+from kvproto.ready_probe import probe_ready
 from kvproto.signals import deferred
 from kvproto.tls import TLS
 
@@ -101,6 +103,7 @@ class NodeProcess:
         self._is_exit_expected = False
         self._is_exit_reported = False
         self._earlier_crashes: list[str] = []
+        self._progress = 0
         self._command = [*command]
         self._environment = environment_for(files, environment)
         self._child: subprocess.Popen[bytes] | None = None
@@ -174,11 +177,24 @@ class NodeProcess:
             return True
         if self.pid is None:
             raise self._died()
-        try:
-            status, _ = self._http_get("/ready", _READY_ANSWER_S)
-            return status == http.client.OK or self.standing == "joining"
-        except (OSError, http.client.HTTPException):
+        port = self.files.port + HTTP_PORT_OFFSET
+        if (response := probe_ready(self._connection("127.0.0.1", port, _READY_ANSWER_S))) is None:
             return False
+        self._progress = response.progress
+        return response.is_serving or self.standing == "joining"
+
+    def wait_ready(self, timeout_s: float) -> None:
+        """Wait until `is_ready` is true. The timeout begins again whenever a refill advances.
+
+        Raises:
+            KitError: The node has died, or the timeout passed.
+        """
+
+        def has_advanced(since: int) -> bool:
+            return self.is_ready() or self._progress > since
+
+        while not self.is_ready():
+            until(partial(has_advanced, self._progress), timeout_s, f"{self.files.id} is not ready")
 
     def refuse_crash(self) -> None:
         """Raise KitError, with the end of the node's log, if the node has exited unexpectedly."""

@@ -100,6 +100,14 @@ def _status(parser: Parser) -> None:
         "--json", action="store_true",
         help="print JSON in a stable format; the fields of an unreachable node are null",
     )  # fmt: skip
+    parser.add_argument(
+        "--check", action="store_true",
+        help="exit with status 1 unless every partition has its quorums",
+    )  # fmt: skip
+    parser.add_argument(
+        "--can-stop", nargs="+", action="extend", metavar="NODE",
+        help="exit with status 1 if a partition would lack a quorum without these nodes",
+    )  # fmt: skip
 
 
 def _kill(parser: Parser) -> None:

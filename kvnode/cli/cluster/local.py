@@ -281,11 +281,12 @@ class LocalCluster:
         on_ready: Callable[[str], None] = lambda name: None,
         on_delay: Callable[[str, str], None] = lambda name, why: None,
     ) -> dict[str, str]:
-        """Wait until each node is ready or dead; return the problem of each node that failed.
+        """Wait until each node serves or is dead; return the problem of each node that failed.
 
         The wait ends early if all remaining nodes have started but keep rejecting requests.
         By default it lasts `READY_TIMEOUT_S`, or longer if many nodes share this machine's CPUs.
-        If a node takes long, `on_delay` is called with its id and each new reason that it gives.
+        That time begins again whenever a refill advances. If a node takes long, `on_delay` is
+        called every few seconds with its id and its reason, unless the reason is unchanged.
         """
         waiting = [self.nodes[name] for name in ids]
         if timeout_s is None:
@@ -294,13 +295,17 @@ class LocalCluster:
         deadline = time.monotonic() + timeout_s
         next_poll, refused = time.monotonic() + _REFUSES_S, False
         report_at = time.monotonic() + _DELAY_S
-        report_once = cache(on_delay)
+        report_once, refills = cache(on_delay), {node.id: 0 for node in waiting}
         while waiting and time.monotonic() < deadline:
+            if is_report_due := time.monotonic() >= report_at:
+                report_at = time.monotonic() + _DELAY_S
             for node in tuple(waiting):
-                why = node.why_not_ready()
-                if why and time.monotonic() >= report_at:
+                is_serving, why, refilled = node.probe() or (False, "", 0)
+                if refilled > refills[node.id]:
+                    refills[node.id], deadline = refilled, time.monotonic() + timeout_s
+                if why and is_report_due and not is_serving:
                     report_once(node.id, why)
-                if why == "" or self._has_exited(node, failed):
+                if is_serving or self._has_exited(node, failed):
                     waiting.remove(node)
                     if node.id not in failed:
                         on_ready(node.id)

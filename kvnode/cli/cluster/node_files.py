@@ -18,6 +18,7 @@ from kvnode.cli.cluster.process import Process
 from kvnode.runtime.settings.config import ClusterConfig, NodeConfig
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, http_address
 from kvnode.runtime.sockets import listen
+from kvproto.ready_probe import ReadyResponse, probe_ready
 from kvproto.tls import TLS
 
 JOINING_SUFFIX = ".waits"
@@ -83,17 +84,11 @@ class LocalNode:
         """Return the node's reason for not being ready, "" if it is ready, or None if
         unreachable.
         """
-        connection = self._connection()
-        try:
-            connection.request("GET", "/ready")
-            answer = connection.getresponse()
-            if answer.status == http.client.OK:
-                return ""
-            return answer.read().decode(errors="replace").strip().removeprefix("no: ") or "no"
-        except (OSError, http.client.HTTPException):
-            return None
-        finally:
-            connection.close()
+        return None if (response := self.probe()) is None else response.why_not_ready
+
+    def probe(self) -> ReadyResponse | None:
+        """Return the node's response to `/ready`, or None if it is unreachable."""
+        return probe_ready(self._connection())
 
     def _connection(self) -> http.client.HTTPConnection:
         place = self.host, self.http_port

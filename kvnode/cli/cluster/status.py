@@ -18,6 +18,7 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import ring_picture, target
 from kvnode.cli.cluster.job_warnings import JobWarnings
 from kvnode.cli.cluster.local import LocalCluster
+from kvnode.cli.cluster.quorum_check import require_quorums
 from kvnode.cli.errors import CommandError
 from kvnode.core.ring.headroom import ReplicaOverlap
 from kvnode.core.ring.layout_report import (
@@ -83,6 +84,7 @@ class Node:
             "pid": self.pid,
             "state": self.state,
             "why": self.why or None,
+            "why_not_ready": (response and response.why_not_ready) or self.why or None,
             "epoch": None if response is None else response.epoch,
             "records": None if response is None else response.records,
             "bytes": None if response is None else response.bytes,
@@ -135,20 +137,34 @@ def _job_as_json(failed: kv_pb2.FailedJob) -> dict[str, object]:
 
 
 def status(arguments: Arguments) -> int:
-    """Print the status of every node."""
+    """Print the status of every node, and check the quorums if that was requested."""
     name, nodes = _by_seeds(arguments) if arguments.seeds else _by_directory(arguments)
     nodes = mark_isolated(nodes)
-    epoch = max((node.status.epoch for node in nodes if node.status), default=None)
     statuses = [node.status for node in nodes if node.status]
     known = admin_rpc.topology(node.address for node in nodes if node.status)
+    _show(name, nodes, known, as_json=arguments.json)
+    if arguments.check or arguments.can_stop:
+        sys.stdout.flush()
+        if known is None:
+            raise CommandError("no quorum: no node of the cluster is serving requests")
+        stopping = [*dict.fromkeys(arguments.can_stop or ())]
+        print(require_quorums(decode_topology(known), statuses, stopping), file=sys.stderr)
+    return 0
+
+
+def _show(
+    name: str, nodes: Sequence[Node], known: kv_pb2.Topology | None, *, as_json: bool
+) -> None:
+    statuses = [node.status for node in nodes if node.status]
+    epoch = max((each.epoch for each in statuses), default=None)
     moving = None if known is None else transfers_of(known)
     links = region_links.summarize(statuses)
-    if arguments.json:
+    if as_json:
         entries = [node.as_json() for node in nodes]
         reported = {"cluster": name, "epoch": epoch, "nodes": entries, "transfers": _counts(moving)}
         between = {"region_links": [link._asdict() for link in links]} if links else {}
         print(json.dumps(reported | between, indent=2))
-        return 0
+        return
     rows = [node.as_row() for node in nodes]
     columns, cut_off = [*_COLUMNS], set()
     if links and known:
@@ -179,7 +195,6 @@ def status(arguments: Arguments) -> int:
         for note in (*_problems(statuses), *placement_notes(known, nodes)):
             print(note, file=sys.stderr)
     JobWarnings().show(statuses)
-    return 0
 
 
 def _counts(moving: Transfers | None) -> dict[str, object] | None:
@@ -249,6 +264,11 @@ def _problems(statuses: Sequence[kv_pb2.Status]) -> list[str]:
     return [
         *(f"{node} is running, but {why}" for node, why in isolated.items()),
         *reachability.broken_links(statuses),
+        *(
+            f"{each.node} is not ready: {each.why_not_ready}"
+            for each in statuses
+            if each.why_not_ready and not each.why
+        ),
         *(".\n".join(found) + f". {todo}" for todo, found in by_advice.items()),
     ]
 
@@ -296,11 +316,10 @@ def _by_seeds(arguments: Arguments) -> tuple[str, list[Node]]:
     nodes = []
     for member in known.members:
         response = answers[member.address]
-        if isinstance(response, kv_pb2.Status) and response.cluster_id not in (
-            b"",
-            known.cluster_id,
+        if isinstance(response, kv_pb2.Status) and (
+            response.cluster_id not in (b"", known.cluster_id) or response.node != member.id
         ):
-            response = admin_rpc.REFUSED  # a node of another cluster has the member's address
+            response = admin_rpc.REFUSED  # Another node has the member's address.
         status = response if isinstance(response, kv_pb2.Status) else None
         state = "down" if response == admin_rpc.REFUSED else state_of(response, STARTING_S)
         pid, why = (status.pid, status.why) if status else (None, "")

@@ -26,7 +26,7 @@ from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster import process
 from kvnode.cli.cluster.local import CONFIG_FILE, KILL_TIMEOUT_S, LocalCluster
-from kvnode.cli.cluster.node_files import ClusterError, refuse_taken_ports
+from kvnode.cli.cluster.node_files import ClusterError, LocalNode, refuse_taken_ports
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nearest
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
@@ -35,6 +35,7 @@ from kvproto.url import VARIABLE, format_url
 
 _WATCH_S = 0.1
 _MEMORY_BYTES = 1 << 30
+_REJOIN_S, _REJOIN_POLL_S = 3.0, 0.05
 
 
 def up(arguments: Arguments) -> int:
@@ -116,11 +117,22 @@ def start(arguments: Arguments) -> int:
         raise CommandError(f"{name} {failed[name]}")
     pid = cluster.pids()[name]
     how = "was suspended and has resumed" if woken else "is already running"
+    why = _why_still_rejoining(cluster.nodes[name])
     if started:
-        how = f"ready in {terminal.seconds(time.monotonic() - began)}"
+        how = f"{'serving' if why else 'ready'} in {terminal.seconds(time.monotonic() - began)}"
     print(f"{name} {how} (pid {pid})")
+    if why:
+        print(f"kvnode: do not stop another node until {name} is ready: {why}", file=sys.stderr)
     _warn_of_ignored_settings(cluster)
     return 0
+
+
+def _why_still_rejoining(node: LocalNode) -> str | None:
+    """Give a serving node a moment to become ready, and return its reason if it does not."""
+    deadline = time.monotonic() + _REJOIN_S
+    while (why := node.why_not_ready()) and time.monotonic() < deadline:
+        time.sleep(_REJOIN_POLL_S)
+    return why
 
 
 def kill(arguments: Arguments) -> int:

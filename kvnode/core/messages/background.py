@@ -328,6 +328,22 @@ class KeysUsed(NamedTuple):
         return 0
 
 
+class ContactRequest(NamedTuple):
+    """Requests a `ContactReport`."""
+
+    id: int
+
+
+class ContactReport(NamedTuple):
+    """A peer's view of the requesting node (kvnode.core.jobs.rejoin.contact)."""
+
+    id: int
+    hints: int
+    """The number of hints that the peer holds for the requesting node."""
+    healthy: tuple[int, ...]
+    """The members that the peer reaches and does not suspect."""
+
+
 ExchangeRequest = RootsRequest | HashesRequest | KeysRequest | TakeOver
 ExchangeResponse = RootsResponse | HashesResponse | KeysResponse
 EXCHANGE_REQUESTS = (
@@ -341,6 +357,7 @@ EXCHANGE_REQUESTS = (
     KeysUsed,
     EvictKeys,
     SpaceReport,
+    ContactRequest,
 )
 EXCHANGE_RESPONSES = (
     RootsResponse,
@@ -349,6 +366,7 @@ EXCHANGE_RESPONSES = (
     SliceResponse,
     JournalResponse,
     JournalWake,
+    ContactReport,
 )
 SettleRequest = StateRequest | LogLosers | Prune | KeepLosers
 SettleResponse = StateResponse | LoggedResponse | PrunedResponse
@@ -361,9 +379,15 @@ BackgroundRequest = (
     | KeysUsed
     | EvictKeys
     | SpaceReport
+    | ContactRequest
 )
 BackgroundResponse = (
-    ExchangeResponse | SettleResponse | SliceResponse | JournalResponse | JournalWake
+    ExchangeResponse
+    | SettleResponse
+    | SliceResponse
+    | JournalResponse
+    | JournalWake
+    | ContactReport
 )
 SETTLE_REQUESTS = (StateRequest, LogLosers, Prune, KeepLosers)
 SETTLE_RESPONSES = (StateResponse, LoggedResponse, PrunedResponse)
@@ -380,6 +404,8 @@ def refuse(request: BackgroundRequest) -> BackgroundResponse | None:
             return KeysResponse(request.id, False, (), (), is_last=False, covered=b"")
         case TakeOver() | KeysUsed() | EvictKeys() | SpaceReport():
             return None
+        case ContactRequest():
+            return ContactReport(request.id, 0, ())
         case StateRequest():
             return StateResponse(request.id, is_known=False, actor=0, is_same=False, record=b"")
         case LogLosers() | KeepLosers():

@@ -23,6 +23,8 @@ from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages.background import (
     BackgroundRequests,
     BackgroundResponses,
+    ContactReport,
+    ContactRequest,
     EvictKeys,
     ExchangeRequest,
     ExchangeResponse,
@@ -192,6 +194,8 @@ PeerMessage = (
     | KeysUsed
     | EvictKeys
     | SpaceReport
+    | ContactRequest
+    | ContactReport
     | Ballot
     | MemberStatus
 )

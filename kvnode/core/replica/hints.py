@@ -108,6 +108,11 @@ class HintLedger:
         """
         return 1_000 * min(self.by_second, default=0)
 
+    @property
+    def newest_ms(self) -> int:
+        """The same as `oldest_ms`, for the newest pending hint."""
+        return 1_000 * max(self.by_second, default=0)
+
 
 def hint_key(owner: NodeNumber, key: StorageKey) -> bytes:
     """Return a hint's key in the hint store: the owner's number, followed by the record's key."""

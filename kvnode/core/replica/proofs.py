@@ -117,13 +117,10 @@ class UnprovenPartitions:
             self._is_missed = any(self._number in owners[each] for each in self._unproven)
         return self._is_missed
 
-    @property
-    def is_refilled(self) -> bool:
-        """Whether this node counts in all reads and conditional writes of the partitions that it
-        serves, so that another replica may lose its data.
-        """
+    def served(self) -> list[Partition]:
+        """Return the partitions of which this node is a current replica, and not a pending one."""
         lists = enumerate(self._topology.owner_numbers)
-        return all(self.is_fit(Partition(each)) for each, owners in lists if self._number in owners)
+        return [Partition(each) for each, owners in lists if self._number in owners]
 
     def has_all(self, partition: Partition) -> bool:
         """Return whether this node has caught up on a partition, and has also completed the

@@ -125,8 +125,8 @@ class Replica(RecordStore):
 
     __slots__ = (
         "_issuer", "_partition_shift", "behind_ms", "clock", "has_repair_space",
-        "has_reserve", "narrow", "number", "peer_levels", "refuses", "round_trips_us", "space",
-        "topology",
+        "has_reserve", "losses", "narrow", "number", "peer_levels", "refuses", "round_trips_us",
+        "space", "topology",
     )  # fmt: skip
 
     def __init__(
@@ -156,6 +156,8 @@ class Replica(RecordStore):
         )
         self.number = number
         self.clock = clock
+        self.losses = 0
+        """How often this process has found that its store may have lost records."""
         self.behind_ms = 0
         """How far this node's clock is known to be behind the cluster's time. A peer's write is not
         refused for a timestamp that only seems to be in the future.
@@ -238,6 +240,7 @@ class Replica(RecordStore):
         up.
         """
         doubted = list(partitions)
+        self.losses += bool(doubted)
         owned = frozenset(self.proofs.owned())
         for partition in doubted:
             self.node_clock.drop(partition, keep=self.last_own(partition).actor)

@@ -105,6 +105,8 @@ class FeatureLevel(IntEnum):
 
     V0_6 = 6
     """Release 0.6.0."""
+    CONTACT_REPORTS = V0_6
+    """Reports whether it reaches a peer and holds hints for it (kvnode.core.jobs.rejoin)."""
 
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""

@@ -53,6 +53,7 @@ class ConvergenceCalls:
             pending=ledger.pending,
             bytes=ledger.bytes,
             oldest_ms=ledger.oldest_ms,
+            newest_ms=ledger.newest_ms,
             delivered=ledger.delivered,
             dropped=dropped,
             refused=ledger.refused,

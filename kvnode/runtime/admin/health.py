@@ -44,7 +44,7 @@ class Health(aio.HealthServicer):
     async def poll(self) -> None:
         """Update the status from the node's readiness, and notify watchers if it changed."""
         response = health_pb2.HealthCheckResponse
-        status = response.NOT_SERVING if self._readiness.why_not else response.SERVING
+        status = response.NOT_SERVING if self._readiness.why_not_ready else response.SERVING
         if status != self._status:
             self._status = status
             for name in self._names:

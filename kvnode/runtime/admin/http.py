@@ -29,6 +29,7 @@ from kvnode.runtime.admin.http_port import Handler, HttpPort, Request, Response,
 from kvnode.runtime.admin.process import add_process
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
+from kvproto.ready_probe import PROGRESS_HEADER, SERVING_HEADER
 from kvproto.status import StreamEnded
 
 _SCRAPES_MAX = 4
@@ -67,7 +68,7 @@ _UNKNOWN = """not found; the available paths are:
   /         the web UI
   /metrics  Prometheus metrics
   /live     200 while the process is responsive, also during startup (/livez, /healthz)
-  /ready    200 while the node accepts requests, else 503 with the reason (/readyz)
+  /ready    200 while the node serves and has caught up, else 503 with the reason (/readyz)
 """
 
 _UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE
@@ -138,6 +139,8 @@ class HttpServer(Collector):
         """Yield the metrics for one scrape."""
         up = float(not self.readiness.why_not)
         yield GaugeMetricFamily("kvnode_up", "1 while the node accepts requests.", value=up)
+        ready = float(not self.readiness.why_not_ready)
+        yield GaugeMetricFamily("kvnode_ready", "1 while /ready returns 200.", value=ready)
         for kind, name, text, value in self.metrics():
             family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
             yield family(f"kvnode_{name}", text, value=value)
@@ -170,7 +173,9 @@ class HttpServer(Collector):
         return _probe("" if self.readiness.is_live() else "the event loop is stalled")
 
     async def _ready(self, _: Request) -> Response:
-        return _probe(self.readiness.why_not)
+        if why := self.readiness.why_not:
+            return _probe(why, [(PROGRESS_HEADER, str(self.readiness.progress))])
+        return _probe(self.readiness.why_rejoining, [(SERVING_HEADER, "true")])
 
     async def _cluster(self, request: Request) -> Response:
         if _is_dns_rebinding(request):
@@ -256,8 +261,10 @@ def _content(kind: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> Resp
     return Response(status, [("Content-Type", kind), *_GUARDS], body)
 
 
-def _probe(why_not: str) -> Response:
-    return _text(_UNAVAILABLE, f"no: {why_not}\n") if why_not else _text(HTTPStatus.OK, "ok\n")
+def _probe(why_not: str, headers: Sequence[tuple[str, str]] = ()) -> Response:
+    if why_not:
+        return _text(_UNAVAILABLE, f"no: {why_not}\n", headers)
+    return _text(HTTPStatus.OK, "ok\n", headers)
 
 
 def _text(status: HTTPStatus, text: str, headers: Sequence[tuple[str, str]] = ()) -> Response:

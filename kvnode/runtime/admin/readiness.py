@@ -1,7 +1,10 @@
-"""Tracks whether a node accepts requests, and if not, why.
+"""Tracks whether a node accepts requests and is ready, and if not, why.
 
     starting --open--> up <--a reason appears or clears--> refusing
          any of them --stop--> stopping
+
+A node is *ready* if it is up and has also rejoined the cluster (kvnode.core.jobs.rejoin.progress),
+so that the next node may be stopped.
 
 The HTTP probes, the gRPC health service, the metrics and the node's status all read this state, so
 they never contradict each other. A component that can keep the node from serving registers a check
@@ -27,6 +30,10 @@ class Readiness:
         self._phase = "starting"
         self._doing = "the node is starting"
         self._reasons: list[Reason] = []
+        self.progress = 0
+        """A number that grows while the startup refills the node's data."""
+        self.why_rejoining = ""
+        """What the node lacks although it accepts requests, or "" once it has rejoined."""
         self.is_live: Callable[[], bool] = lambda: True
         """Returns False if the process is stuck and only a restart helps.
 
@@ -58,6 +65,11 @@ class Readiness:
         if not self.is_live():
             return "the node's event loop has been stalled for several seconds"
         return next(filter(None, (reason() for reason in self._reasons)), "")
+
+    @property
+    def why_not_ready(self) -> str:
+        """The reason why the node is not ready, or "" if it is."""
+        return self.why_not or self.why_rejoining
 
     @property
     def state(self) -> str:

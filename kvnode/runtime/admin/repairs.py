@@ -89,6 +89,13 @@ class RepairCalls:
             unknown=convergence.unknown,
             exchanges=convergence.in_flight,
             under_replicated=under_replicated(topology),
+            incarnation=self._node.replica.actor,
+            now_us=now_us(),
+            comparisons=[
+                kv_pb2.Comparison(partition=partition, peer=peer, began_us=line.began_at)
+                for peer, partition, line in background.schedule.progress
+                if line.completed
+            ],
         )
         trees, number = background.holdings.trees, self._node.number
         for n in sorted({keyspace.n for keyspace in topology.keyspaces}):

@@ -110,6 +110,7 @@ class ClusterService:
             epoch=topology.epoch,
             state=self._state(),
             why=self._readiness.why_not,
+            why_not_ready=self._readiness.why_not_ready,
             incarnation=self._identity.incarnation,
             pid=os.getpid(),
             version=kvnode.__version__,

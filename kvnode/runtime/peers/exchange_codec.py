@@ -12,6 +12,8 @@ from typing import Any, TypeVar, assert_never
 from kvnode.core.jobs.antientropy.closing import PAXOS_REPORT_BYTES
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages.background import (
+    ContactReport,
+    ContactRequest,
     EvictKeys,
     ExchangeRequest,
     ExchangeResponse,
@@ -59,8 +61,9 @@ _Request = (
     | KeysUsed
     | EvictKeys
     | SpaceReport
+    | ContactRequest
 )
-_Response = ExchangeResponse | SliceResponse | JournalResponse | JournalWake
+_Response = ExchangeResponse | SliceResponse | JournalResponse | JournalWake | ContactReport
 _VERDICTS = tuple(RootComparison)
 _LIST_MAX = 65_536
 """The most entries that one list in a frame may have."""
@@ -100,6 +103,8 @@ def encode_exchange_requests(columns: peer_pb2.ExchangeAsks, requests: Sequence[
                 encode_journal_copy(columns.copies.add(), request)
             case SpaceReport(disk, keyspaces):
                 columns.space.add(disk=disk, keyspaces=keyspaces)
+            case ContactRequest(number):
+                columns.contacts.append(number)
             case KeysUsed(hashes):
                 columns.used.add(hash=hashes)
             case EvictKeys(victims):
@@ -135,6 +140,7 @@ def decode_exchange_requests(
     ]
     requests += [KeysUsed(_bounded(each.hash)) for each in columns.used]
     requests += [SpaceReport(each.disk, _bounded(each.keyspaces)) for each in columns.space]
+    requests += map(ContactRequest, _bounded(columns.contacts))
     requests += map(_decode_evict_keys, columns.evict)
     try:
         requests += map(decode_journal_request, columns.journals)
@@ -190,6 +196,8 @@ def encode_exchange_responses(
                 encode_slice(columns.slices.add(), response)
             case JournalResponse():
                 encode_journal_response(columns.journals.add(), response)
+            case ContactReport(number, hints, healthy):
+                columns.contacts.add(id=number, hints=hints, healthy=healthy)
             case JournalWake(wanted):
                 encode_journal_filter(columns.wakes.add(), wanted)
             case _:
@@ -215,6 +223,7 @@ def decode_exchange_responses(
     responses += [
         HashesResponse(each.id, each.known, _bounded(each.hash)) for each in columns.hashes
     ]
+    responses += [ContactReport(x.id, x.hints, _bounded(x.healthy)) for x in columns.contacts]
     for keys in columns.keys:
         _rows(keys.key, keys.record or keys.hash)
         if not all(map(is_storage_key, keys.key)):
@@ -264,7 +273,7 @@ def payload(message: _Request | _Response) -> int:
             return sum([16 + len(block) for _, block in message.blocks])
         case JournalRequest() | JournalWake():
             return len(message.filter.head)
-        case HashesRequest() | KeysRequest() | SliceRequest():
+        case HashesRequest() | KeysRequest() | SliceRequest() | ContactRequest() | ContactReport():
             return 64
         case _:
             assert_never(message)

@@ -53,6 +53,7 @@ from kvnode.core.messages.background import (
     BackgroundRequest,
     BackgroundRequests,
     BackgroundResponse,
+    ContactRequest,
     EvictKeys,
     KeysUsed,
     RootsRequest,
@@ -711,7 +712,7 @@ class NodeIdentity:
             return False
         if isinstance(request, JournalRequest | JournalCopy):
             return False  # A journal belongs to its node, whichever partitions the node has.
-        if isinstance(request, KeysUsed | EvictKeys | SpaceReport):
+        if isinstance(request, KeysUsed | EvictKeys | SpaceReport | ContactRequest):
             return False
         lines = request.lines if isinstance(request, RootsRequest) else (request,)
         return any(self._ownership.since(line.partition) > epoch for line in lines)

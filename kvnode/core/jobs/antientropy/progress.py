@@ -22,6 +22,8 @@ class PairProgress:
     """The number of comparisons after which both nodes held the same records."""
     completed_at: int = 0
     """The time of the last complete comparison, in monotonic microseconds."""
+    began_at: int = 0
+    """When that comparison began. Both nodes have every write that either had by then."""
     broken_off: int = 0
     refused: int = 0
     """How often the peer refused to compare the partition, because the peer was not an owner or was
@@ -84,11 +86,13 @@ class AntiEntropyProgress:
         self.repaired += tally.repaired
         self.narrowed += tally.narrowed
 
-    def on_complete(self, peer: NodeNumber, partition: Partition, now: Instant) -> None:
+    def on_complete(
+        self, peer: NodeNumber, partition: Partition, began_at: Instant, now: Instant
+    ) -> None:
         """Record that a partition is now equal on both nodes."""
         line = self.line(peer, partition)
         line.completed += 1
-        line.completed_at = now
+        line.began_at, line.completed_at = began_at, now
 
     def on_refused(self, peer: NodeNumber, partition: Partition) -> None:
         """Record that a peer refused to compare a partition."""

@@ -7,7 +7,7 @@ node. Comparisons with a peer that is down wait until it returns.
 
 Invariants:
 - A node runs one repair at a time.
-- A partition and peer count as done only after a comparison that completed after the start.
+- A partition and peer count as done only after a comparison that began after the start.
 - Cancelling aborts the running exchanges. Starting the same repair again resumes it.
 """
 
@@ -78,7 +78,8 @@ class Repair:
     """Tracks the most recent repair that an operator has started on this node."""
 
     __slots__ = (
-        "_before", "_done", "_holdings", "_hurried_at", "_state", "_sweeps", "began_ms", "ended_ms",
+        "_before", "_began_at", "_done", "_holdings", "_hurried_at", "_state", "_sweeps",
+        "began_ms", "ended_ms",
     )  # fmt: skip
 
     def __init__(self, sweeps: ExchangeSchedule, holdings: Holdings) -> None:
@@ -87,7 +88,7 @@ class Repair:
         self._before: dict[_Pair, _Before] = {}
         self._done: dict[_Pair, RepairPair] = {}
         self._state = RepairState.NONE
-        self._hurried_at = Instant(0)
+        self._began_at = self._hurried_at = Instant(0)
         self.began_ms = 0
         """When the repair began, in ms since 1970."""
         self.ended_ms = 0
@@ -108,7 +109,7 @@ class Repair:
         if self._state is not RepairState.CANCELLED or pairs != [*self._before]:
             self._before = {pair: self._now_at(pair) for pair in pairs}
             self._done.clear()
-            self.began_ms = wall_ms
+            self._began_at, self.began_ms = now, wall_ms
         self._state, self.ended_ms = RepairState.RUNNING, 0
         self._hurry(now)
 
@@ -163,7 +164,7 @@ class Repair:
             # from zero.
             before = self._before[pair] = _Before()
         differing, repaired = line.differing - before.differing, line.repaired - before.repaired
-        is_done = line.completed > before.completed and not line.is_running
+        is_done = line.completed > before.completed and line.began_at >= self._began_at
         state = RepairPairState.RUNNING if line.is_running else RepairPairState.WAITING
         part = RepairPair(
             partition, peer, RepairPairState.DONE if is_done else state, differing, repaired

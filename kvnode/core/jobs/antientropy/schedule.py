@@ -465,7 +465,7 @@ class ExchangeSchedule(Service):
             over = TakeOver(begun.roots_id, view.partition, begun.report, is_proven)
             self.tick.out.send(begun.peer, over, durable=True)
         self._on_peer_clocks(begun.peer, view, theirs)
-        self.progress.on_complete(begun.peer, view.partition, self.now)
+        self.progress.on_complete(begun.peer, view.partition, begun.began_at, self.now)
         holdings.lag.on_complete(begun.peer, view.partition, begun.began_at)
         self._count_towards_proofs(begun)
         self._gaps.on_complete(begun)

@@ -1,10 +1,10 @@
 """Forwards writes to a node that can coordinate them: a replica of the key, or a fallback node.
 
-A write goes to a second node only if the first is suspected, disconnects, has a wrong clock or
-a full disk, or runs an older version that rejects the request as invalid. A node that replies that
-the topology has changed has not applied the write. The forwarding node has the new topology by
-then, and starts the write again without involving the client. It does the same if a node that was
-merely preferred refuses.
+A write goes to a second node only if the first is suspected, disconnects, cannot reach a quorum,
+has a wrong clock or a full disk, or runs an older version that rejects the request as invalid. A
+node that replies that the topology has changed has not applied the write. The forwarding node has
+the new topology by then, and starts the write again without involving the client. It does the same
+if a node that was merely preferred refuses.
 
 A conditional operation is never outstanding at two nodes, because one could report a failed
 condition while the other still succeeds. It goes to the next replica only after a refusal that had
@@ -95,14 +95,6 @@ class Forwards:
         if reply.message.startswith(WRONG_CLOCK) and self._try_another(op_id, op):
             op.failed[node] = reply.outcome  # The node has noticed its wrong clock before this one.
             return
-        is_full = is_refusal and reply.code is ErrorCode.STORAGE_FULL
-        if (
-            is_full
-            and self._has_space(op.request)
-            and self._try_another(op_id, op, only_replicas=True)
-        ):
-            op.failed[node] = reply.outcome
-            return
         if reply.code is ErrorCode.STALE_EPOCH:
             if op.epoch < self._ops.epoch and reply.outcome is Outcome.NOT_APPLIED:
                 self._on_stale_epoch(op_id, op, node)
@@ -114,7 +106,20 @@ class Forwards:
                 return
             message = _UNSUPPORTED + reply.message
             reply = reply._replace(code=ErrorCode.UNAVAILABLE, message=message)
-        self._complete(op_id, op, op.on_answer(node, reply))
+        if self._may_pass_elsewhere(op, reply) and self._try_another(op_id, op, only_replicas=True):
+            op.failed[node] = reply.outcome
+        else:
+            self._complete(op_id, op, op.on_answer(node, reply))
+
+    def _may_pass_elsewhere(self, op: ForwardOp, reply: Failure) -> bool:
+        """Return whether a write was refused for a reason that another replica may not have.
+
+        For example, a node that has just started can be reachable before it reaches its peers.
+        """
+        return reply.outcome is Outcome.NOT_APPLIED and (
+            reply.code is ErrorCode.UNAVAILABLE
+            or (reply.code is ErrorCode.STORAGE_FULL and self._has_space(op.request))
+        )
 
     def on_unreachable(self, op_id: int, op: ForwardOp, node: NodeNumber) -> None:
         """Send a forwarded write to another node, because the link to its coordinator is lost."""

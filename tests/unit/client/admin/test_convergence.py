@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvclient._admin.convergence import Difference, outstanding
+from kvclient._admin.write_barrier import WriteBarrier
 from kvclient._routing.router import KeyspaceSettings, Member, Topology
 from kvproto import kv_pb2 as pb
 
@@ -141,3 +142,40 @@ def test_a_long_list_of_partitions_is_abbreviated_with_a_count() -> None:
     assert len(found.differing) == 64
     assert str(found).startswith("64 partitions differ: 0 (n1 | n2), 1 (n1 | n2), ")
     assert str(found).endswith(" and 60 more")
+
+
+def is_passed(barrier, *, busy=(0, 1), **on_n1):
+    """Give a barrier a poll in which n1 differs from the others in the `busy` partitions."""
+    roots = [(each, 3, 99 if each in busy else 10 + each) for each in (0, 1)]
+    answers = equal_responses(n1=response("n1", *roots, **on_n1))
+    return barrier.outstanding(topology(), answers).is_reached
+
+
+def test_a_barrier_passes_once_each_partition_was_equal_in_some_poll():
+    barrier = WriteBarrier()
+    assert [is_passed(barrier, busy=[each]) for each in (0, 0, 0, 1)] == [False] * 3 + [True]
+
+
+def test_a_barrier_forgets_equal_partitions_when_a_node_restarts():
+    barrier = WriteBarrier()
+    assert not any(is_passed(barrier, busy=[0]) for _ in range(3))
+    assert not any(is_passed(barrier, busy=[1], incarnation=2) for _ in range(3))
+
+
+@pytest.mark.parametrize(("began_us", "passes"), [((6, 6), True), ((6, 4), False), ((6,), False)])
+def test_a_barrier_needs_later_comparisons_of_all_replicas_that_never_agree(began_us, passes):
+    barrier = WriteBarrier()
+    assert not any(is_passed(barrier, now_us=5) for _ in range(2))
+    compared = [pb.Comparison(peer=peer, began_us=at) for peer, at in enumerate(began_us, 2)]
+    assert is_passed(barrier, busy=[0], now_us=9, comparisons=compared) == passes
+
+
+def test_a_barrier_waits_for_earlier_hints_and_counts_only_roots_after_their_delivery():
+    def hints(oldest_ms, newest_ms):
+        return [pb.HintLedger(owner="n2", pending=2, oldest_ms=oldest_ms, newest_ms=newest_ms)]
+
+    barrier = WriteBarrier()
+    assert not is_passed(barrier, busy=[], hints=hints(1_000, 2_000))
+    assert not is_passed(barrier, busy=[], hints=hints(2_000, 3_000))
+    assert not any(is_passed(barrier, busy=[0], hints=hints(3_000, 4_000)) for _ in range(3))
+    assert is_passed(barrier, busy=[1], hints=hints(3_000, 4_000))

@@ -10,6 +10,7 @@ from kvnode.core.messages.events import (
     Failure,
     NodeNumber,
     Outcome,
+    PeerDown,
     PutResult,
     SessionId,
 )
@@ -20,7 +21,8 @@ from kvnode.core.requests.quorum.forwards import Forwards
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import HybridClock
-from tests.unit.core.builders import NOW, put, topology
+from tests.support.core.cluster import Cluster
+from tests.unit.core.builders import KEY, NOW, put, topology
 
 SESSION = SessionId(4)
 CLUSTER = topology(3)
@@ -130,3 +132,12 @@ def test_refusal_of_a_full_replica_is_final_if_too_few_others_have_space() -> No
     rig.has_space = False
     rig.forwards.on_reply(1, rig.op, 2, FULL)
     assert ([*rig.ops.out.peers], rig.answers) == ([2], [FULL._replace(id=8)])
+
+
+def test_a_write_goes_to_another_replica_if_the_first_reaches_no_peer_yet():
+    cluster = Cluster(4)
+    first, *others = cluster.replicas(KEY)
+    (outsider,) = {*cluster.running} - {first, *others}
+    cluster.turn(first, *map(PeerDown, (*others, outsider)))
+    assert isinstance(cluster.put(KEY, b"v", to=outsider), PutResult)
+    assert cluster.get(KEY, to=outsider).value == b"v"

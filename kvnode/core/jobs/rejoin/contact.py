@@ -1,0 +1,108 @@
+"""Finds out whether the other members reach this node, and whether they hold hints for it.
+
+A node's own links show neither. A peer may still dial its old address, and it then keeps sending
+this node's writes to fallback nodes. The node therefore requests a report from each peer that
+becomes reachable, and repeats the request until the report shows nothing outstanding.
+
+This is not a `Service`, because a failed job must not pause it.
+
+Invariants:
+- A member that no reachable peer can reach counts as dead, and is not awaited.
+- A node that awaits nothing sends no requests.
+"""
+
+from __future__ import annotations
+
+from kvnode.core.messages.background import ContactReport, ContactRequest
+from kvnode.core.messages.events import NodeNumber, Outbox
+from kvnode.core.replica.hints import Hints
+from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.quorum.coordinator import Coordinator
+from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.tasks.runner import Runner, TaskGroup
+from kvnode.core.tasks.steps import Ask, Sleep, Steps
+
+_TIMEOUT_US = 2_000_000
+_FIRST_PAUSE_US, _LONGEST_PAUSE_US = 20_000, 500_000
+"""The pause between two requests to a peer doubles from the first value to the second."""
+_PEERS_AT_FULL_RATE = 8
+"""With more awaited peers than this, the pauses grow, so that the total rate stays the same."""
+
+
+class ContactCheck:
+    """Requests the peers' reports about this node, and responds to their requests."""
+
+    def __init__(
+        self, runner: Runner, replica: Replica, coordinator: Coordinator, hints: Hints
+    ) -> None:
+        self._runner, self._replica, self._hints = runner, replica, hints
+        self._coordinator = coordinator
+        self._tasks: TaskGroup[NodeNumber] = TaskGroup(runner)
+        self._awaited: dict[NodeNumber, ContactReport | None] = {}
+        """The latest report, if any, of each reachable peer that has something outstanding."""
+        self._status_senders: set[NodeNumber] = set()
+
+    @property
+    def unconfirmed(self) -> list[NodeNumber]:
+        """The reachable peers that have not confirmed that they reach this node."""
+        own = self._replica.number
+        return [peer for peer, it in self._awaited.items() if it is None or own not in it.healthy]
+
+    @property
+    def unreached(self) -> set[NodeNumber]:
+        """The members that a peer reaches, but this node does not."""
+        return set[NodeNumber]().union(*map(self._unreached, filter(None, self._awaited.values())))
+
+    @property
+    def pending_hints(self) -> dict[NodeNumber, int]:
+        """The number of hints that each peer has yet to deliver to this node."""
+        return {peer: it.hints for peer, it in self._awaited.items() if it and it.hints}
+
+    def on_up(self, peer: NodeNumber) -> None:
+        """Request a new report from a peer that has become reachable."""
+        self.on_down(peer)
+        self._awaited[peer] = None
+        self._tasks.start(peer, self._await(peer))
+
+    def on_down(self, peer: NodeNumber) -> None:
+        """Stop waiting for a peer that has become unreachable."""
+        self._awaited.pop(peer, None)
+        self._tasks.cancel(peer.__eq__)
+
+    def on_status(self, peer: NodeNumber) -> None:
+        """Record that a peer's status report has arrived."""
+        self._status_senders.add(peer)
+
+    def on_request(self, peer: NodeNumber, request: ContactRequest, out: Outbox) -> None:
+        """Send a peer this node's report about it."""
+        healthy = tuple(sorted(self._coordinator.reachable - self._coordinator.suspects))
+        out.send(peer, ContactReport(request.id, self._hints.pending_for(peer), healthy))
+
+    def _await(self, peer: NodeNumber) -> Steps[None]:
+        pause_us = _FIRST_PAUSE_US
+        while True:
+            self._awaited[peer] = report = yield from self._request_report(peer)
+            if report is not None and self._is_clear(report):
+                del self._awaited[peer]
+                return
+            crowding = 1 + len(self._awaited) // _PEERS_AT_FULL_RATE
+            yield Sleep(self._runner.tick.now + pause_us * crowding)
+            pause_us = min(2 * pause_us, _LONGEST_PAUSE_US)
+
+    def _request_report(self, peer: NodeNumber) -> Steps[ContactReport | None]:
+        supports = self._replica.peer_levels.supports
+        if supports(peer, FeatureLevel.CONTACT_REPORTS):
+            responses = yield Ask({peer: ContactRequest(0)}, _TIMEOUT_US)
+            report: ContactReport | None = responses.get(peer)
+            return report
+        # An older release sends its status as soon as it reaches this node. 0.1.0 sends none.
+        if peer in self._status_senders or not supports(peer, FeatureLevel.TOPOLOGY_CHANGES):
+            return ContactReport(0, 0, (self._replica.number,))
+        return None
+
+    def _is_clear(self, report: ContactReport) -> bool:
+        is_linked = self._replica.number in report.healthy and not self._unreached(report)
+        return is_linked and not report.hints
+
+    def _unreached(self, report: ContactReport) -> set[NodeNumber]:
+        return {*report.healthy} - self._coordinator.reachable - {self._replica.number}

@@ -1,0 +1,92 @@
+"""When a node has rejoined so far that the next node may be stopped."""
+
+from kvnode.core.messages.background import ContactRequest, KeysRequest
+from kvnode.core.messages.events import PeerDown, PeerStatus, PeerUp, ReplicaWrite
+from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.ring.member_status import MemberStatus
+from tests.support.core.cluster import Cluster
+from tests.unit.core.builders import KEY
+
+
+def unready(cluster, *, after_s=1):
+    cluster.advance(after_s)
+    return [number for number in cluster.running if cluster[number].node.rejoin.poll()]
+
+
+def started(count):
+    cluster = Cluster(count)
+    assert unready(cluster) == []
+    return cluster
+
+
+def test_a_wiped_node_is_ready_only_with_its_data():
+    cluster = started(3)
+    cluster.put(KEY, b"v")
+    cluster.hold(lambda _, __, message: isinstance(message, KeysRequest))
+    cluster.restart(3, is_wiped=True)
+    assert unready(cluster, after_s=4) == [3]
+    cluster.release()
+    assert unready(cluster, after_s=10) == []
+
+
+def test_a_restarted_node_is_ready_only_with_its_hints():
+    cluster = started(4)
+    cluster.stop(absent := cluster.replicas(KEY)[2])
+    cluster.put(KEY, b"v")
+    cluster.hold(lambda _, __, message: isinstance(message, ReplicaWrite))
+    cluster.restart(absent)
+    assert unready(cluster) == [absent]
+    cluster.release()
+    assert unready(cluster) == []
+
+
+def test_a_restarted_node_waits_until_its_peers_reach_it():
+    cluster = started(3)
+    cluster.restart(3)
+    cluster.turn(1, PeerDown(3))
+    assert unready(cluster, after_s=30) == [3]
+    cluster.turn(1, PeerUp(3))
+    assert unready(cluster) == []
+
+
+def test_a_restarted_node_waits_for_a_running_peer_but_not_for_a_dead_one():
+    cluster = started(3)
+    cluster.restart(3, is_connected=False)
+    assert unready(cluster) == [3]
+    cluster.connect(3, 1)
+    assert unready(cluster) == [3]
+    cluster.stop(2)
+    assert unready(cluster) == []
+
+
+def test_the_status_of_an_older_release_shows_that_it_reaches_the_node():
+    cluster = started(2)
+    cluster.restart(2, is_connected=False)
+    cluster[2].node.peer_levels.record(1, FeatureLevel.V0_5)
+    cluster.sent.clear()
+    cluster.turn(2, PeerUp(1))
+    assert unready(cluster) == [2]
+    cluster.turn(2, PeerStatus(1, MemberStatus(cluster.topology.epoch)))
+    assert unready(cluster) == []
+    assert not cluster.messages(ContactRequest)
+
+
+def test_a_ready_node_stays_ready_when_all_others_die():
+    cluster = started(3)
+    cluster.stop(1, 2)
+    assert unready(cluster) == []
+
+
+def test_a_node_that_learns_of_a_loss_is_no_longer_ready():
+    cluster = started(3)
+    cluster.stop(2)
+    with cluster[3].editing(wall_ms=cluster.wall_ms) as replica:
+        replica.mark_unproven(replica.proofs.owned())
+    assert unready(cluster, after_s=30) == [3]
+
+
+def test_a_cluster_in_full_contact_requests_no_reports():
+    cluster = started(3)
+    cluster.sent.clear()
+    cluster.advance(30)
+    assert not cluster.messages(ContactRequest)
