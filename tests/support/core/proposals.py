@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome
 from kvnode.core.messages.events import Instant
-from kvnode.core.ring.ballots import BallotKind
+from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.topology import Keyspace, Topology
 from tests.support.core.cluster import Cluster, nothing
@@ -33,6 +33,8 @@ def propose(
 
 def advance_undecided(cluster: Cluster, seconds: float) -> None:
     """Let time pass while the nodes accept proposals, but no proposer learns of that."""
-    cluster.drops = lambda _sender, _receiver, ballot: ballot.kind is BallotKind.ACCEPTED
+    cluster.drops = lambda _sender, _receiver, sent: (
+        isinstance(sent, Ballot) and sent.kind is BallotKind.ACCEPTED
+    )
     cluster.advance(seconds)
     cluster.drops = nothing

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvnode.core.messages.background import BackgroundResponses, ContactReport, ContactRequest
 from kvnode.core.messages.events import (
     ClientOps,
     PeerClock,
     PeerRequests,
+    PeerUp,
     SessionId,
 )
 from tests.support.core.host import Host
@@ -27,6 +29,13 @@ SESSION = SessionId(3)
 def single_node(members: int = 3, **options) -> Host:
     """Return node 1 of a cluster. The test plays the other members."""
     return Host(ME, topology(members), **options)
+
+
+def link(host: Host, *peers: int) -> None:
+    """Make peers reachable, and let each report that it holds no hints for the node."""
+    for peer, messages in host.turn(*map(PeerUp, peers)).out.peers.items():
+        requests = [each for each in messages if isinstance(each, ContactRequest)]
+        host.turn(BackgroundResponses(peer, [ContactReport(x.id, 0, (ME,)) for x in requests]))
 
 
 def clock(node: int, ahead_ms: int) -> PeerClock:

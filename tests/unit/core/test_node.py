@@ -47,7 +47,7 @@ from kvnode.core.tasks.request_tags import job_tag
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
 from tests.support.core.host import Host
-from tests.support.core.single_node import ME, SESSION, clock, ops, single_node, writes
+from tests.support.core.single_node import ME, SESSION, clock, link, ops, single_node, writes
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -135,7 +135,8 @@ def test_node_abstains_from_reads_and_writes_of_an_unreadable_record() -> None:
 
 def test_replies_of_peers_and_of_this_node_reach_the_operations_that_wait_for_them() -> None:
     host = single_node()
-    requested = host.turn(PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get()]))
+    link(host, 2, 3)
+    requested = host.turn(ops(puts=[put()], gets=[get()]))
     [write_id, read_id] = [message.id for message in requested.out.peers[2]]
     [mine, shown] = requested.out.held_peers[ME]
     assert isinstance(mine, ReplicaWriteReply)
@@ -154,8 +155,8 @@ def test_replies_of_peers_and_of_this_node_reach_the_operations_that_wait_for_th
 def test_result_of_a_forwarded_write_reaches_its_client() -> None:
     host = single_node(members=5)
     foreign = owned_by(host.node.topology, ME, is_owner=False)
-    up = [PeerUp(node) for node in (2, 3, 4, 5)]
-    [(owner, [sent])] = host.turn(*up, ops(puts=[put(key=foreign)])).out.peers.items()
+    link(host, 2, 3, 4, 5)
+    [(owner, [sent])] = host.turn(ops(puts=[put(key=foreign)])).out.peers.items()
     result = PutResult(sent.id, b"", (owner,), 0)
     turn = host.turn(PeerReplies(owner, forwards=[result]))
     assert turn.out.clients == {SESSION: [result._replace(id=8)]}
@@ -283,7 +284,8 @@ def test_write_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() 
     large, small = topology(5), topology(3)
     host = single_node(members=5)
     key = owned_by(large, ME, is_owner=False)
-    turn = host.turn(PeerUp(2), PeerUp(3), TopologyChanged(small), ops(puts=[put(key=key)]))
+    link(host, 2, 3)
+    turn = host.turn(TopologyChanged(small), ops(puts=[put(key=key)]))
     [(to, [forwarded])] = turn.out.peers.items()
     assert to == ME
     assert isinstance(forwarded, ClientWrite)
@@ -308,7 +310,8 @@ def test_write_in_flight_is_sent_to_the_pending_replicas_of_a_new_topology() -> 
 def test_read_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() -> None:
     host = single_node(members=5)
     key = owned_by(topology(5), ME, is_owner=False)
-    turn = host.turn(TopologyChanged(topology(3)), PeerUp(2), ops(gets=[get(key=key, r=1)]))
+    link(host, 2)
+    turn = host.turn(TopologyChanged(topology(3)), ops(gets=[get(key=key, r=1)]))
     assert [(to, type(request)) for to, [request] in turn.out.peers.items()] == [(ME, ReplicaRead)]
 
 

@@ -62,6 +62,7 @@ async def test_acknowledgement_is_handled_without_a_turn_unless_events_are_queue
     driven = Driven(topology(3))
     driven.pump.submit(PeerUp(2))
     driven.pump.submit(PeerUp(3))
+    await turns()
     for is_other_waiting in (False, True):
         driven.pump.submit(ClientOps(SESSION, (), (put(deadline_us=soon()),)))
         await turns()

@@ -49,7 +49,7 @@ def test_status_shows_the_report_of_a_running_node(run: Run, cluster: LocalClust
         "epoch": 2, "records": 12_345, "bytes": 2_000_000, "open_conflicts": 0,
         "pending_hints": 1_200, "unproven_partitions": 7,
         "incarnation": "00000000000000ff", "version": "0.1", "peers": {"n9": "down"},
-        "ailments": [],
+        "ailments": [], "why_not_ready": None,
         "failed_jobs": [],
     }  # fmt: skip
     assert table.splitlines()[2].split("\t") == [

@@ -255,6 +255,8 @@ def test_key_that_stops_changing_is_repaired_in_the_same_exchange() -> None:
 def test_equal_partitions_cost_one_request_and_no_tree_traversal() -> None:
     cluster, one, two = pair()
     fill(keys_of(0, 50) + keys_of(1, 50), one, two)
+    cluster.deliver()
+    cluster.sent.clear()
     run(cluster, 5)
     assert traffic(cluster) == {"RootsRequest": 1, "RootsResponse": 1}
 

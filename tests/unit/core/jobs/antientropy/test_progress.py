@@ -15,7 +15,7 @@ def test_complete_exchange_is_reported_with_its_repair_counts() -> None:
     progress.on_begin(2, P)
     assert progress.line(2, P).is_running
     progress.on_end(2, P, ExchangeStats(differing=5, repaired=5), is_complete=True)
-    progress.on_complete(2, P, Instant(77))
+    progress.on_complete(2, P, Instant(70), Instant(77))
     line = progress.line(2, P)
     assert (line.is_running, line.completed, line.completed_at) == (False, 1, 77)
     assert (line.differing, line.repaired, line.broken_off) == (5, 5, 0)

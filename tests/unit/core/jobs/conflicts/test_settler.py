@@ -42,6 +42,7 @@ def settling_cluster(limits: Limits | None = None) -> Cluster:
     for number in cluster.hosts:
         cluster.connect(number)
     cluster.advance(0.5)
+    cluster.sent.clear()
     return cluster
 
 

@@ -323,7 +323,7 @@ def test_failure_of_a_forwarded_write_is_returned_unchanged() -> None:
     rig.put(key=key)
     owner, _ = sent_on(rig)
     there = Failure(
-        FIRST_ID + 1, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "too few", 0, replies=()
+        FIRST_ID + 1, ErrorCode.OVERLOADED, Outcome.NOT_APPLIED, "too busy", 0, replies=()
     )
     rig.receive_forward(owner, there)
     assert rig.failure() == there._replace(id=8)

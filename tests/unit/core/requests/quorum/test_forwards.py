@@ -78,6 +78,7 @@ def test_write_refused_for_a_stale_epoch_is_restarted() -> None:
 def test_stale_epoch_refusal_without_a_newer_topology_fails_the_write() -> None:
     rig = ForwardsRig()
     rig.refuse(2)
+    rig.refuse(3)
     [failure] = rig.answers
     assert isinstance(failure, Failure)
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)

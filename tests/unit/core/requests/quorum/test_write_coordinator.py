@@ -437,7 +437,7 @@ def passing_on() -> tuple[CoordinatorRig, NodeNumber, NodeNumber]:
 
 
 def not_applied() -> Failure:
-    return Failure(101, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "too few", 0, ())
+    return Failure(101, ErrorCode.OVERLOADED, Outcome.NOT_APPLIED, "too busy", 0, ())
 
 
 def test_write_is_forwarded_to_a_healthy_replica_before_a_suspect_one() -> None:
