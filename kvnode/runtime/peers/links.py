@@ -144,6 +144,7 @@ class Links:
             elif why := self._identity.outdated_since_handshake(number):
                 self.peers[number].end(why)
             self.peers[number].listed_address = address
+        self._relocator.start()  # A node follows its first topology once it is listening.
         constant = constantly_watched(topology, own := self._identity.number)
         self.detector.follow(peers_after(topology, own), constant, self._clock.now_us())
         self._has_quiet_peers = len(constant) < len(self.peers)

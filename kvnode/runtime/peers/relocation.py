@@ -46,9 +46,13 @@ class Relocator:
         self._book = identity.addresses
         self._pump = pump
         self._probe = probe
-        self._is_busy = False
+        self._is_started = self._is_busy = False
         self._retry_at = 0
         self._logged_why = ""
+
+    def start(self) -> None:
+        """Allow attempts. The node must be listening, or it would not find itself anywhere."""
+        self._is_started = True
 
     def poll(self) -> None:
         """Start the next attempt, if the address has yet to be registered."""
@@ -56,7 +60,7 @@ class Relocator:
         if book.own == book.previous or self._is_busy or topology.is_planned:
             return
         member = topology.member(self._identity.id)
-        if member is None or self._pump.clock.now_us() < self._retry_at:
+        if member is None or not self._is_started or self._pump.clock.now_us() < self._retry_at:
             return
         if member.address != book.own:
             if book.previous:

@@ -55,7 +55,13 @@ def ignored_settings(file: ClusterConfig, topology: Topology) -> Iterator[Ignore
             continue
         if file.regions and node.region not in (ANY_REGION, member.region):
             yield _differs(f"region of node {node.id}", node.region, member.region)
-        for key in ("address", "rack", "weight"):
+        if node.address != member.address:
+            differs = _differs(f"address of node {node.id}", node.address, member.address)
+            yield IgnoredSetting(
+                f"{differs.difference} (this corrects itself if {node.id} is moving there)",
+                shlex.join(["set", node.id, "--address", node.address]),
+            )
+        for key in ("rack", "weight"):
             if (wanted := getattr(node, key)) != (actual := getattr(member, key)):
                 command = shlex.join(["set", node.id, f"--{key}", str(wanted)])
                 yield _differs(f"{key} of node {node.id}", wanted, actual, command)

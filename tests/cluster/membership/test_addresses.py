@@ -133,6 +133,7 @@ def test_a_cluster_restarts_on_new_addresses_and_then_on_traded_ones(site):
         site.addresses = dict(zip(IDS, addresses, strict=True))
         site.start(*IDS)
         site.check()
+    assert "cannot reach itself" not in site.log("n1")
 
 
 @pytest.mark.long
