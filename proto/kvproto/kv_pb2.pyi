@@ -1015,6 +1015,7 @@ class RestoreRequest(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     generation: _builtins.int
@@ -1027,6 +1028,10 @@ class RestoreRequest(_message.Message):
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]:
         """Only `key`, `collection` and `value` are used."""
 
+    @_builtins.property
+    def missing(self) -> Global___MissingKeys:
+        """Restore only absent keys. Set it instead of `entries`."""
+
     def __init__(
         self,
         *,
@@ -1035,30 +1040,77 @@ class RestoreRequest(_message.Message):
         generation: _builtins.int = ...,
         region: _builtins.str = ...,
         epoch: _builtins.int = ...,
+        missing: Global___MissingKeys | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["missing", b"missing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "epoch", b"epoch", "generation", b"generation", "keyspace", b"keyspace", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "epoch", b"epoch", "generation", b"generation", "keyspace", b"keyspace", "missing", b"missing", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreRequest: _TypeAlias = RestoreRequest  # noqa: Y015
 
 @_typing.final
+class MissingKeys(_message.Message):
+    """Records that are written only if their keys are absent. They get new timestamps, and lose to concurrent writes. Send a
+    typed key in three steps: its header, then its members if the header was restored, and the header with `completes`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    COMPLETES_FIELD_NUMBER: _builtins.int
+    since_ms: _builtins.int
+    """When the restore began, in ms since 1970. A key that was deleted later stays absent."""
+    backup: _builtins.str
+    """The backup's name, by which a repeated restore recognizes the siblings that it has written."""
+    dry_run: _builtins.bool
+    """Write nothing, and report what would be restored."""
+    completes: _builtins.bool
+    """All members of the typed keys in `entries` have been sent."""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]: ...
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___ListEntry] | None = ...,
+        since_ms: _builtins.int = ...,
+        backup: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        completes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "completes", b"completes", "dry_run", b"dry_run", "entries", b"entries", "since_ms", b"since_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissingKeys: _TypeAlias = MissingKeys  # noqa: Y015
+
+@_typing.final
 class RestoreResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EXPIRED_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
     expired: _builtins.int
     """The number of keys that were skipped because they have expired."""
+    @_builtins.property
+    def restored(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """For each of `missing.entries`. Nodes before 0.6.0 leave it empty, and write nothing."""
+
     def __init__(
         self,
         *,
         expired: _builtins.int = ...,
+        restored: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "restored", b"restored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,8 @@ TYPED_MARK: Final = MARK + b"typed\0"
 """The start of the value that a header has inside a node. No client receives that value."""
 WRONG_TYPE: Final = "wrong type: "
 """The start of the message with which a node refuses to treat a typed key as a value."""
+SCORE_BOUNDS: Final = b"j"
+"""The name of the entry that holds a sorted set's bounds (kvnode.redis.typed.zsets.bounds)."""
 CLAIM_MARK: Final = b"\0\1"
 """The start of a claim, which replaces an item of a list while a command takes that item."""
 CLAIM_HEAD: Final = struct.Struct("<12sQQHB")

@@ -8,11 +8,18 @@ to a client of release 0.3, or is no lock at all. It has no queue, and waiters n
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 WAITERS_MAX = 128
 """The length of a lock's queue. Further waiters join it when there is a place."""
 _SEPARATOR = b" waiters:"
+_VALUE = re.compile(rb"(\S*:\d+:[0-9a-f]{32})?" + _SEPARATOR + rb"[0-9a-f,]*")
+
+
+def is_lock_value(value: bytes) -> bool:
+    """Return whether a value has exactly the form that a lease writes."""
+    return _SEPARATOR in value and _VALUE.fullmatch(value) is not None
 
 
 class LockState(NamedTuple):

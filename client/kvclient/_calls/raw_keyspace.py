@@ -23,7 +23,7 @@ from kvclient._calls.scan_pages import restore_page
 from kvclient._calls.update_loop import require_merged
 from kvclient._routing.router import KeyspaceSettings
 from kvclient._transport.conflict_merge import message_of
-from kvclient.errors import KVError, Reply, Unavailable
+from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable
 from kvclient.results import Conflict
 from kvproto import kv_pb2 as pb
 
@@ -38,6 +38,10 @@ class SavedRecord(NamedTuple):
     collection: bytes
     key: bytes
     versions: bytes
+
+
+def _entries(records: Iterable[SavedRecord]) -> list[pb.ListEntry]:
+    return [pb.ListEntry(collection=one[0], key=one[1], value=one[2]) for one in records]
 
 
 class RawKeyspace:
@@ -159,12 +163,31 @@ class RawKeyspace:
         Raises:
             KVError: The write failed. It is safe to send the same records again.
         """
-        rows = [pb.ListEntry(collection=one[0], key=one[1], value=one[2]) for one in records]
-        request = pb.RestoreRequest(
-            keyspace=self._name, entries=rows, generation=await self._pinned_generation()
-        )
+        return (await self._restore(pb.RestoreRequest(entries=_entries(records)))).expired
+
+    async def restore_missing(
+        self, records: Iterable[SavedRecord], options: pb.MissingKeys
+    ) -> list[bool]:
+        """Write those records from `saved` whose keys are absent, and return which ones they were.
+
+        Raises:
+            KVError: The call failed. It is safe to send the same records again.
+        """
+        request = pb.RestoreRequest(missing=options)
+        request.missing.entries.extend(_entries(records))
+        if not (restored := (await self._restore(request)).restored):
+            raise InvalidRequest("restoring missing keys needs kvnode 0.6.0; upgrade all nodes")
+        return [*restored]
+
+    async def _restore(self, request: pb.RestoreRequest) -> pb.RestoreResponse:
+        request.keyspace, request.generation = self._name, await self._pinned_generation()
         cluster, left_s = await self._connection.connected(self._connection.timeout_s)
         return await restore_page(cluster, request, left_s)
+
+    async def now_ms(self) -> int:
+        """Return the cluster's time, in ms since 1970."""
+        cluster, _ = await self._connection.connected(self._connection.timeout_s)
+        return cluster.engine.clock.wall_ms(asyncio.get_running_loop().time())
 
     async def restore_conflicts(self, settled: Iterable[Conflict]) -> None:
         """Restore resolved conflicts from a backup into the conflict logs of this keyspace's

@@ -132,8 +132,8 @@ async def _in_token_range(
 
 async def restore_page(
     cluster: ClusterConnection, request: pb.RestoreRequest, timeout_s: float
-) -> int:
-    """Restore records unchanged and return how many keys had expired, or raise KVError.
+) -> pb.RestoreResponse:
+    """Restore records and return a node's response, or raise KVError.
 
     The outcome of an error is uncertain unless every request was refused before it began.
     """
@@ -152,7 +152,7 @@ async def restore_page(
                 return _REFUSED[ended.status.code](ended.status.details)
             raise
 
-    first = request.entries[0]
+    first = (request.entries or request.missing.entries)[0]
     addresses = addresses_for(cluster, request.keyspace, first.collection or first.key)
     try:
         answer = await first_answer(
@@ -169,4 +169,4 @@ async def restore_page(
         if unrefused:
             error.outcome = "uncertain"
         raise
-    return answer.expired
+    return answer

@@ -8,6 +8,7 @@ from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import (
     Parser,
     integer,
+    key,
 )
 from kvnode.cli.arguments import Command
 
@@ -48,6 +49,18 @@ def _restore(parser: Parser) -> None:
     parser.add_argument(
         "--into", metavar="NAME", help="restore the keyspace given by --keyspace under this name"
     )
+    parser.add_argument(
+        "--missing", action="store_true",
+        help="restore only the keys that are absent, while applications keep writing",
+    )  # fmt: skip
+    parser.add_argument(
+        "--prefix", type=key, metavar="P",
+        help="with --missing: only keys with this prefix, and collections whose names have it",
+    )  # fmt: skip
+    parser.add_argument(
+        "--dry-run", action="store_true",
+        help="with --missing: list the keys that would be restored, and change nothing",
+    )  # fmt: skip
     parser.add_argument(
         "--keep-settings", action="store_true",
         help="do not change the settings of keyspaces that exist",

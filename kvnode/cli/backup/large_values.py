@@ -52,7 +52,7 @@ async def with_all_parts(
                 manifests += (
                     (record.key, version, manifest)
                     for version in saved_versions(record.versions)
-                    if (manifest := _manifest_of(version)) is not None
+                    if (manifest := manifest_of(version)) is not None
                 )
     for key, version, manifest in manifests:
         card = manifest.card(key)
@@ -87,7 +87,8 @@ def _saved(key: bytes, manifest: SavedVersion, timestamp: int, value: bytes | No
     return SavedRecord(b"", key, packed([version]))
 
 
-def _manifest_of(version: SavedVersion) -> Manifest | None:
+def manifest_of(version: SavedVersion) -> Manifest | None:
+    """Return the manifest that a version holds, or None for any other value."""
     try:
         meaning = split(version.value)
     except BadManifest:

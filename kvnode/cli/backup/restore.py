@@ -18,8 +18,8 @@ import asyncio
 import itertools
 import shlex
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
 import kvclient
@@ -27,32 +27,24 @@ from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, settings, users
+from kvnode.cli.backup.batches import BATCH_BYTES, requests_of, send_all, within_limit
 from kvnode.cli.backup.conflict_log import decode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
+from kvnode.cli.backup.missing import restore_missing
 from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point, rounds_of
 from kvnode.cli.backup.segments import count_keys, keys_of
 from kvnode.cli.backup.value_limit import check_value_limit
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.cluster.generations import GenerationGuard
-from kvnode.cli.errors import CommandError, describe_error
+from kvnode.cli.errors import CommandError, UsageError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.core.versions.saved import (
-    SavedVersion,
     is_saved_header,
     is_saved_typed,
     packed,
     saved_versions,
 )
 from kvproto.expiry import requested_expiry
-
-_AT_ONCE = 8
-"""The number of concurrent requests."""
-_KEYS, _BYTES = 256, 256 << 10
-"""The maximum keys and bytes in one restore request. A single key may exceed the byte limit."""
-_EXPIRED_SIBLING = SavedVersion(1, bytes(16), 1, is_deleted=False, value=b"")
-"""A dummy, already expired version. It is added to a request that carries only one of a key's
-siblings, so that the node treats that version as one of several. It is never stored.
-"""
 
 
 class Store(Protocol):
@@ -67,6 +59,10 @@ class Store(Protocol):
 
 def restore(arguments: Arguments) -> int:
     """Restore a backup into the cluster."""
+    if not arguments.missing and (arguments.dry_run or arguments.prefix is not None):
+        raise UsageError("--prefix and --dry-run need --missing")
+    if arguments.missing and arguments.users:
+        raise UsageError("--missing restores only keys, so it cannot be combined with --users")
     folder = BackupFolder(arguments.folder)
     began, restorer = time.monotonic(), Restorer(folder)
     with folder.being_read():
@@ -75,6 +71,8 @@ def restore(arguments: Arguments) -> int:
         )
         spaces = select_keyspaces(snapshot, arguments.keyspace, arguments.into)
         catalog.warn_if_incomplete(snapshot)
+        if arguments.missing:
+            return restore_missing(arguments, folder, snapshot, spaces)
         total = sum(space.keys for space, _ in spaces)
         interrupts.set_outcome(lambda: restorer.describe_progress(snapshot, total))
         try:
@@ -186,7 +184,8 @@ async def _resume_point(
             )
         raise CommandError(
             f"nothing was restored: keyspace {name!r} {why} under another name with "
-            f"--keyspace {shlex.quote(space.name)} --into NAME"
+            f"--keyspace {shlex.quote(space.name)} --into NAME. To restore only the keys that "
+            "are absent, pass --missing"
         ) from None
 
 
@@ -278,18 +277,7 @@ class Restorer:
         )
 
     async def _write(self, keys: Iterable[SavedRecord], store: Store, shown: Progress) -> None:
-        waiting = requests_of(keys, store.first_owner)
-        try:
-            async with asyncio.TaskGroup() as group:
-                for _ in range(_AT_ONCE):
-                    group.create_task(self._work(waiting, store, shown))
-        except ExceptionGroup as several:
-            raise several.exceptions[0] from None
-
-    async def _work(
-        self, waiting: Iterator[list[SavedRecord]], store: Store, shown: Progress
-    ) -> None:
-        for several in waiting:
+        async def send(several: list[SavedRecord]) -> None:
             self.largest = max(self.largest, *(len(key.versions) for key in several))
             # A key with large siblings is restored in several requests. It counts as expired only
             # if every request reports that.
@@ -301,6 +289,8 @@ class Restorer:
             self.expired += expired
             self.keys += keys - expired
             shown.file_done(keys)
+
+        await send_all(requests_of(keys, store.first_owner), send)
 
     def conflicts(
         self, snapshot: Snapshot, names: dict[str, str]
@@ -319,7 +309,7 @@ class Restorer:
                     continue
                 self.largest = max(self.largest, len(line))
                 found.setdefault(names[conflict.keyspace], []).append(conflict)
-                if (size := size + len(line)) >= _BYTES:
+                if (size := size + len(line)) >= BATCH_BYTES:
                     yield from found.items()
                     size, found = 0, {}
             yield from found.items()
@@ -353,35 +343,3 @@ def _with_explicit_expiry(key: SavedRecord) -> SavedRecord:
         for one in saved_versions(key.versions)
     )
     return key._replace(versions=packed(versions))
-
-
-def requests_of(
-    keys: Iterable[SavedRecord], owner_of: Callable[[SavedRecord], int]
-) -> Iterator[list[SavedRecord]]:
-    """Group records into batches that share a coordinator. A record that exceeds the batch size is
-    yielded alone.
-    """
-    batches, sizes = defaultdict[int, list[SavedRecord]](list), Counter[int]()
-    for key in keys:
-        if len(key.versions) > _BYTES:
-            yield [key]
-            continue
-        owner = owner_of(key)
-        batches[owner].append(key)
-        sizes[owner] += len(key.versions)
-        if len(batches[owner]) == _KEYS or sizes[owner] >= _BYTES:
-            del sizes[owner]
-            yield batches.pop(owner)
-    yield from batches.values()
-
-
-def within_limit(batch: list[SavedRecord]) -> list[list[SavedRecord]]:
-    """Split a batch into requests that fit the size limit: normally one, but one per sibling for an
-    oversized key.
-    """
-    key = batch[0]
-    if len(key.versions) <= _BYTES or is_saved_typed(key.versions):
-        return [batch]
-    if len(versions := saved_versions(key.versions)) == 1:
-        return [batch]
-    return [[key._replace(versions=packed([one, _EXPIRED_SIBLING]))] for one in versions]

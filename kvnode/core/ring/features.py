@@ -107,6 +107,8 @@ class FeatureLevel(IntEnum):
     """Release 0.6.0."""
     CONTACT_REPORTS = V0_6
     """Reports whether it reaches a peer and holds hints for it (kvnode.core.jobs.rejoin)."""
+    MISSING_KEYS = V0_6
+    """Restores only the absent keys of a backup (kvnode.runtime.clients.missing_keys)."""
 
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""

@@ -59,6 +59,10 @@ class SavedVersion(NamedTuple):
     is_deleted: bool
     value: bytes
 
+    def is_live(self, now_ms: int) -> bool:
+        """Return whether this is a value that has not expired."""
+        return not (self.is_deleted or 0 < self.expires_ms <= now_ms)
+
 
 class SavedContents(NamedTuple):
     """Everything that the backup encoding of a record can hold."""

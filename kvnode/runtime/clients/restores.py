@@ -46,7 +46,7 @@ def restored_writes(request: kv_pb2.RestoreRequest, *, now_ms: int) -> tuple[lis
     writes, expired = [], 0
     for entry in request.entries:
         is_member = bool(entry.collection) and entry.key.startswith(MEMBER_MARK)
-        versions, header, key_expires_ms = _contents_of(entry, is_member=is_member)
+        versions, header, key_expires_ms = contents_of(entry, is_member=is_member)
         if 0 < (key_expires_ms or 0) <= now_ms:
             continue
         live = [version for version in versions if not 0 < version.expires_ms <= now_ms]
@@ -111,7 +111,7 @@ def check_typed_writes(validator: Validator, writes: Sequence[Write], latest_ms:
                 )
 
 
-def _contents_of(entry: kv_pb2.ListEntry, *, is_member: bool) -> SavedContents:
+def contents_of(entry: kv_pb2.ListEntry, *, is_member: bool) -> SavedContents:
     """Decode a record. Raise InvalidOperation if it is damaged, or cannot belong to its key."""
     try:
         contents = saved_contents(entry.value)

@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import grpc
@@ -39,6 +40,7 @@ from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.forwarding import Forwarder
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import decode_scan, encode_page
+from kvnode.runtime.clients.missing_keys import MissingKeys
 from kvnode.runtime.clients.request_codec import encode_failure
 from kvnode.runtime.clients.requests import (
     Caller,
@@ -278,6 +280,12 @@ class UnaryCalls:
     async def _restore(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.RestoreRequest, data, context)
         require_epoch(self._validator.topology, request.epoch)
+        if request.HasField("missing"):
+            execute, skew_ms = partial(self._results, context=context), self._limits.max_skew_ms
+            call = MissingKeys(request, self._validator, execute, max_skew_ms=skew_ms)
+            if isinstance(restored := await call.restore(), Failure):
+                raise CallFailed(restored)
+            return kv_pb2.RestoreResponse(restored=restored).SerializeToString()
         writes, expired = restored_writes(request, now_ms=wall_ms())
         check_typed_writes(self._validator, writes, wall_ms() + self._limits.max_skew_ms)
         if request.region:
@@ -313,14 +321,20 @@ class UnaryCalls:
         self, requests: Sequence[Request], context: Context, *, time_share: float = 1
     ) -> list[Response]:
         """Run the requests of a call. Raise CallFailed if any of them fails."""
-        trace = trace_of(context.invocation_metadata())
-        caller = Caller(CALLER.get(), ("unary", context.peer()), trace)
-        results = await self._executor.execute(
-            requests, caller, timeout_ms=_timeout_ms(context, time_share), require_all_valid=True
-        )
+        results = await self._results(requests, context, time_share=time_share)
         if (failure := first_failure(results)) is not None:
             raise CallFailed(failure)
         return results
+
+    async def _results(
+        self, requests: Sequence[Request], context: Context, *, time_share: float = 1
+    ) -> list[Response]:
+        """Run the requests of a call, and return their results and failures."""
+        trace = trace_of(context.invocation_metadata())
+        caller = Caller(CALLER.get(), ("unary", context.peer()), trace)
+        return await self._executor.execute(
+            requests, caller, timeout_ms=_timeout_ms(context, time_share), require_all_valid=True
+        )
 
     def _reserve_memory(self, result: GetResult, context: Context) -> None:
         """Count a result against the memory budget. Raise CallFailed if it does not fit."""

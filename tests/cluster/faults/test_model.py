@@ -282,6 +282,10 @@ def test_typed_keys_agree_with_the_model_through_a_kill_an_export_and_a_restore(
         FinishCommand()
         TypedAdd(keyspace='red', key='typed:set0')
         TypedRemove(keyspace='red', key='typed:list0')
+        TypedDelete(keyspace='red', key='typed:hash0')
+        TypedDelete(keyspace='red', key='typed:zset0', expires=True)
+        RestoreMissing(keyspace='red', dry_run=True)
+        RestoreMissing(keyspace='red')
         """
     )
     result = Runner().run(steps, tmp_path)

@@ -82,7 +82,7 @@ def test_a_backup_is_rehearsed_and_undoes_a_mistaken_delete(operator):
     assert not left_running
 
     (snapshot,) = (operator.root / "backups/snapshots").glob("*.json")
-    script = page.pop("Keys were deleted or overwritten by mistake")
+    script = page.pop("Keys were deleted or lost")
     operator.run(re.sub(r"(?<=--snapshot )\S+", snapshot.stem, script), flags=REMOTE)
     with operator.client() as db:
         assert db.get_many(DATA) == [*DATA.values()]

@@ -10,7 +10,8 @@ import pytest
 import kvclient
 from kvclient._calls import large_values
 from kvclient.bounds import BOUNDS
-from kvnode.cli.backup import restore, segments
+from kvnode.cli.backup import batches as restore_batches
+from kvnode.cli.backup import segments
 from kvnode.cli.exports import importing
 from kvnode.core import constants
 from kvnode.core.base.batch import Family
@@ -127,7 +128,9 @@ def test_files_in_parts_imports_and_backups_reach_a_restarted_node(tmp_path: Pat
         b"row %d" % number: chance.randbytes(segments.SEGMENT_LEAST // importing._ROWS)
         .hex()
         .encode()
-        for number in range(max(importing._ROWS, restore._KEYS * restore._AT_ONCE) + 1)
+        for number in range(
+            max(importing._ROWS, restore_batches._KEYS * restore_batches._AT_ONCE) + 1
+        )
     }
     table = b"".join(b"%s,%s\n" % row for row in rows.items())
     (tmp_path / "rows.csv").write_bytes(b"key,value\n" + table)

@@ -9,6 +9,7 @@ from tests.model.reference.model import Attempt, Model, Place
 from tests.model.reference.typed import UNWRITTEN, Members, TypedKey, check_members, type_of
 from tests.model.reference.versions import (
     ABSENT,
+    ANY_NUMBER,
     KeyState,
     Observation,
     Version,
@@ -134,3 +135,41 @@ def restore(model: Model, keyspace: str, saved: Snapshot, attempt: Attempt) -> N
             key: state._replace(past=past, has_plain_write=True) for key, state in states.items()
         }
         model.places[Place(keyspace, name)] = restored
+
+
+def restore_missing(
+    model: Model, keyspace: str, prefix: bytes, saved: Snapshot, attempt: Attempt
+) -> None:
+    """Give the absent keys with a prefix their saved values. No other key may change."""
+    during = attempt.during
+    for name, states in saved.items():
+        place = Place(keyspace, name)
+        for key, old in states.items():
+            state, found = model.state(place, key), model.readable(place, key, attempt)
+            if not (name or key).startswith(prefix) or not any(
+                x.may_be_absent(during) for x in found
+            ):
+                continue
+            offered = [each._replace(session=None) for each in (*old.current, *old.rivals)]
+            versions = [each for each in offered if each.may_be_present(during)]
+            if state.is_counter and not state.is_certain:
+                versions.append(ANY_NUMBER)
+            may_skip = any(each.may_be_absent(during) or each.is_any_value for each in offered)
+            is_sure = attempt.is_acknowledged and not (may_skip or state.pending or state.rivals)
+            kept = [each for each in state.current if each.may_be_present(during) or not is_sure]
+            rivals = distinct((*state.rivals, *(versions if old.rivals else ())))
+            state = state.replaced_by((*kept, *versions), during.end)
+            model.places[place][key] = state._replace(rivals=rivals, has_plain_write=True)
+
+
+def restore_missing_typed(
+    model: Model, keyspace: str, prefix: bytes, saved: Mapping[bytes, TypedKey], attempt: Attempt
+) -> None:
+    """Give the empty typed keys with a prefix their saved members."""
+    for key, old in saved.items():
+        contents = model.typed_key(keyspace, key).as_of(model.sure_until(keyspace, attempt))
+        if key.startswith(prefix) and not contents:
+            is_exact = attempt.is_acknowledged and contents is not None
+            model.typed[keyspace][key] = TypedKey(
+                old.contents if is_exact else None, attempt.during.end
+            )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from contextlib import suppress
 from dataclasses import asdict
 
@@ -13,10 +14,12 @@ from tests.model.audit import compare_keyspace
 from tests.model.reference import copies
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Claim
-from tests.model.steps.base import draw_keyspace, scenario, step
+from tests.model.reference.model import Attempt
+from tests.model.reference.versions import Interval
+from tests.model.steps.base import Step, draw_keyspace, scenario, step
 from tests.model.steps.counters import Increment
 from tests.model.steps.jobs import CommandStep, FinishCommand, draw_ending
-from tests.model.steps.keys import Put, PutMany
+from tests.model.steps.keys import DeleteMany, Put, PutMany
 from tests.model.steps.keyspaces import (
     NAMES,
     AlterKeyspace,
@@ -27,6 +30,7 @@ from tests.model.steps.keyspaces import (
     wait_until_known,
 )
 
+_ATTEMPTS = 3
 _FOLDER = "backups"
 _FOREIGN = "9999-01-01T00-00-00Z"
 
@@ -174,6 +178,41 @@ class Restore(CommandStep):
             raise Failure("wrong value", f"{self.into} was restored as {found}, not {saved}")
 
 
+@step()
+class RestoreMissing(Step):
+    """Restores the absent keys of a keyspace from the latest backup, and waits for the command."""
+
+    keyspace: str
+    prefix: str = ""
+    dry_run: bool = False
+
+    def is_possible(self, layout):
+        is_saved = self.keyspace in layout.backup and self.keyspace in layout.keyspaces
+        return (
+            is_saved
+            and not (layout.claim or layout.impaired)
+            and layout.is_available(self.keyspace)
+        )
+
+    def run(self, world):
+        name, prefix, began = self.keyspace, self.prefix.encode(), time.time()
+        words = ["restore", _FOLDER, "--missing", "--keyspace", name, "--prefix", self.prefix]
+        words += ["--dry-run"] * self.dry_run
+        for _ in range(_ATTEMPTS):
+            if not (ended := world.start_command(words).wait(world.health.check)).status:
+                break
+        else:
+            raise Failure("command fails", ended.output)
+        if not self.dry_run:
+            attempt = Attempt(Interval(began, time.time()))
+            copies.restore_missing(world.model, name, prefix, world.backup[name], attempt)
+            copies.restore_missing_typed(
+                world.model, name, prefix, world.typed_backup[name], attempt
+            )
+            world.check_for_hints()
+        compare_keyspace(world, name)
+
+
 def _draw_backup(rng, layout):
     keyspace = rng.choice((None, draw_keyspace(rng, layout)))
     return Backup(keyspace=keyspace, keep=rng.choice((None, 1, 2)))
@@ -229,4 +268,16 @@ def restore_of_a_dropped_keyspace(rng, layout):
         Restore(keyspace=keyspace, into=keyspace),
         FinishCommand(interrupt="SIGINT", once_written=True),
         Increment(**counter),
+    ]
+
+
+@scenario()
+def restore_of_missing_keys(rng, layout):
+    """Deletes some keys, and brings back all that have gone since the latest backup."""
+    if not (saved := sorted(layout.backup.keys() & layout.keyspaces.keys())):
+        return None
+    keyspace, prefix = rng.choice(saved), rng.choice(("", "", "k", "typed:"))
+    return [
+        DeleteMany(keyspace=keyspace, count=60),
+        RestoreMissing(keyspace=keyspace, prefix=prefix, dry_run=rng.random() < 0.2),
     ]

@@ -50,7 +50,7 @@ second. A refused write then does not become uncertain because the machine is bu
 """
 KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 _PROGRESS = re.compile(
-    r"^((loaded|verified|saved|restored|imported|exported|counted) [\d,]+( of [\d,]+)? "
+    r"^((loaded|verified|saved|restored|imported|exported|counted|checked) [\d,]+( of [\d,]+)? "
     r"(files|rows|keys)(, [\d.,]+ \w+)?|kvnode: waiting for \S+: .*)\n",
     re.MULTILINE,
 )

@@ -20,13 +20,13 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvnode.redis.typed.keys import ID_BYTES, Member, Span, member_id
-from kvproto.typed_keys import KeyType
+from kvproto.typed_keys import SCORE_BOUNDS, KeyType
 
 LABEL_BYTES = 256
 """An index entry has at most this many bytes of its member."""
 MEMBERS: Final = Span(KeyType.SORTED_SET.letter)
 INDEX: Final = Span(b"i")
-INDEX_END: Final = b"j"
+INDEX_END: Final = SCORE_BOUNDS
 """The lowest name above all index entries."""
 
 _DOUBLE: Final = struct.Struct(">d")

@@ -11,9 +11,10 @@ import pytest
 from kvclient import Conflict, KVError
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvclient._transport.unary import first_answer
+from kvnode.cli.backup.batches import requests_of, within_limit
 from kvnode.cli.backup.conflict_log import encode_conflict
 from kvnode.cli.backup.folder import BackupFolder, Snapshot
-from kvnode.cli.backup.restore import Restorer, requests_of, select_keyspaces, within_limit
+from kvnode.cli.backup.restore import Restorer, select_keyspaces
 from kvnode.cli.backup.resume import ForeignData, find_resume_point
 from kvnode.cli.backup.segments import packed
 from kvnode.cli.errors import CommandError
