@@ -183,11 +183,14 @@ class WriteResult:
         acked_by: The ids of the nodes that acknowledged the write. They have it on disk, or will
             within `periodic_sync_ms` if the keyspace's durability is `periodic`.
         timestamp: The hybrid logical clock of the write.
+        is_weak: Whether too few replicas could respond, so that the quorum needed a fallback node
+            or a replica that is catching up. Reads can miss the write while that outage lasts.
     """
 
     context: bytes
     acked_by: tuple[str, ...]
     timestamp: int
+    is_weak: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -250,6 +250,11 @@ It then fails, because the client may succeed through another coordinator.
 NOT_RESPONDING = "not responding"
 """These words are in the message of a read or write that has failed after `SILENT_MS`."""
 
+WEAK_WAIT_US = 1_000_000
+"""How many microseconds a request waits for healthy nodes although weak responses could complete
+its quorum. It waits for at most half of its timeout.
+"""
+
 SERVED_US = 1_000_000
 """A node counts as idle this many microseconds after its last client request. Background work is
 then no longer throttled.

@@ -46,6 +46,7 @@ from kvnode.core.messages.background import (
 from kvnode.core.messages.events import (
     ClientOps,
     ConflictsRestored,
+    ContactLost,
     Event,
     Instant,
     NodeNumber,
@@ -88,6 +89,7 @@ from kvnode.core.requests.conditional.acceptor import KeyAcceptor
 from kvnode.core.requests.conditional.eligibility import Eligibility
 from kvnode.core.requests.feed.coordinator import FeedCoordinator
 from kvnode.core.requests.feed.local_requests import LocalRequests
+from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
@@ -97,7 +99,7 @@ from kvnode.core.requests.scan.slices import SliceReader
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvnode.core.settings import Limits
-from kvnode.core.tasks.failures import JobFailures
+from kvnode.core.tasks.failures import JobFailures, JobName
 from kvnode.core.tasks.request_tags import job_of_request
 from kvnode.core.tasks.runner import Runner
 from kvnode.core.tasks.steps import Tick
@@ -108,6 +110,7 @@ from kvnode.core.versions.record import Encoded
 
 _ClusterEvent = (
     PeerChange
+    | ContactLost
     | PeerClock
     | PeerRoundTrip
     | PeerBallots
@@ -167,7 +170,6 @@ class Node:
         store = LocalStore(scan, lambda: self.replica.batch)
         self.runner = Runner(self.replica.request_ids, store)
         self.journal_responder = JournalResponder(self.replica, self.runner)
-        self.slices = SliceReader(self.replica, self.runner)
         self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels)
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
@@ -183,6 +185,11 @@ class Node:
         )  # fmt: skip
         self.space: Space = self.replica.space
         self.space.is_healthy = self.coordinator.is_healthy
+        self.hint_relay = HintRelay(
+            self.runner, self.fallback, hints, limits,
+            levels=self.peer_levels, is_healthy=self.coordinator.is_healthy,
+        )  # fmt: skip
+        self.slices = SliceReader(self.replica, self.runner, self.hint_relay)
         self.pages = ScanCoordinator(
             self.replica, self.coordinator, self.slices, cluster_key=cluster_key
         )
@@ -454,14 +461,18 @@ class Node:
         self, sender: NodeNumber, write: ReplicaWrite, out: Outbox, now: Instant
     ) -> None:
         if write.fallback_for:
-            reply = self.fallback.on_write(write, now)
-            durable = reply.status is Status.DONE
-        elif write.kind is WriteKind.PROPOSAL:
+            self.hint_relay.on_write(sender, write, out, now)
+            return
+        if write.kind is WriteKind.PROPOSAL:
             reply = self.acceptor.on_accept(write, now)
             durable = reply.status is Status.DONE
         else:
             reply = self.replica.on_write(write, now)
             durable = reply.status is Status.DONE and self.replica.is_dirty(write.key)
+            if self.replica.proofs.is_missed and self.replica.may_lack_writes(write.key):
+                reply = reply._replace(is_unproven=True)
+            if write.kind is WriteKind.HANDOFF and job_of_request(write.id) is JobName.HANDOFF:
+                self.contact.on_hint(sender)
         if write.id:
             out.send(sender, reply, durable=durable)
 
@@ -469,9 +480,12 @@ class Node:
         if read.ballot:
             reply = self.acceptor.on_prepare(read, now)
             out.send(sender, reply, durable=self.acceptor.is_unsynced(read.key))
-            return
-        holder = self.fallback if read.is_fallback else self.replica
-        out.send(sender, holder.on_read(read, now), durable=holder.is_dirty(read.key))
+        elif read.is_fallback:
+            reply = self.hint_relay.on_read(sender, read, now)
+            out.send(sender, reply, durable=self.fallback.is_dirty(read.key))
+        else:
+            reply = self.replica.on_read(read, now)
+            out.send(sender, reply, durable=self.replica.is_dirty(read.key))
 
     def _on_replies(self, event: PeerReplies) -> None:
         coordinator, sender = self.coordinator, event.sender
@@ -553,6 +567,8 @@ class Node:
         match event:
             case PeerUp() | PeerDown() | PeerSuspect() | PeerResponsive():
                 self._on_link(event)
+            case ContactLost():
+                self.contact.on_contact_lost()
             case PeerClock():
                 self.skews.on_clock(event)
             case PeerRoundTrip(node, microseconds):
@@ -576,6 +592,7 @@ class Node:
                 self.pages.follow()
                 self.feed.on_members_changed()
                 self.background.on_topology()
+                self.contact.on_topology()
                 for change in self._active_peers.follow(topology):
                     self._on_peer(change)
             case _:

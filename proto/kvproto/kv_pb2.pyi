@@ -577,8 +577,11 @@ class PutResponse(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     TIMESTAMP_FIELD_NUMBER: _builtins.int
     ACKED_BY_FIELD_NUMBER: _builtins.int
+    WEAK_FIELD_NUMBER: _builtins.int
     context: _builtins.bytes
     timestamp: _builtins.int
+    weak: _builtins.bool
+    """The quorum needed a fallback node, or a replica that is catching up. Unset before 0.6.0."""
     @_builtins.property
     def acked_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ids of the nodes that acknowledged the write."""
@@ -589,10 +592,11 @@ class PutResponse(_message.Message):
         context: _builtins.bytes = ...,
         timestamp: _builtins.int = ...,
         acked_by: _abc.Iterable[_builtins.str] | None = ...,
+        weak: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_by", b"acked_by", "context", b"context", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_by", b"acked_by", "context", b"context", "timestamp", b"timestamp", "weak", b"weak"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1871,6 +1875,7 @@ class PutResults(_message.Message):
     NEWER_FIELD_NUMBER: _builtins.int
     LATEST_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
+    WEAK_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1896,6 +1901,10 @@ class PutResults(_message.Message):
     def number(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """For an increment, the counter's new value in decimal digits. For a touch, "0" if the key had no value."""
 
+    @_builtins.property
+    def weak(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """As in PutResponse."""
+
     def __init__(
         self,
         *,
@@ -1905,10 +1914,11 @@ class PutResults(_message.Message):
         newer: _abc.Iterable[_builtins.int] | None = ...,
         latest: _abc.Iterable[_builtins.int] | None = ...,
         number: _abc.Iterable[_builtins.bytes] | None = ...,
+        weak: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "context", b"context", "id", b"id", "latest", b"latest", "newer", b"newer", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "context", b"context", "id", b"id", "latest", b"latest", "newer", b"newer", "number", b"number", "weak", b"weak"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

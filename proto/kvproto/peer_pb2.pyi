@@ -856,6 +856,7 @@ class ReplicaWriteReplies(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     RECORD_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    UNPROVEN_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -870,6 +871,10 @@ class ReplicaWriteReplies(_message.Message):
     def more(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The number of consecutive ids after this one that are also DONE. Never sent to 0.1.0."""
 
+    @_builtins.property
+    def unproven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """The replica may lack earlier writes. Not sent before 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -877,10 +882,11 @@ class ReplicaWriteReplies(_message.Message):
         status: _abc.Iterable[_builtins.int] | None = ...,
         record: _abc.Iterable[_builtins.bytes] | None = ...,
         more: _abc.Iterable[_builtins.int] | None = ...,
+        unproven: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "more", b"more", "record", b"record", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "more", b"more", "record", b"record", "status", b"status", "unproven", b"unproven"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -945,6 +951,7 @@ class ReplicaReadReplies(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     MARKS_FIELD_NUMBER: _builtins.int
+    BEHIND_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -961,6 +968,10 @@ class ReplicaReadReplies(_message.Message):
     def marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """In a reply to PREPARE: the partition's acceptor state."""
 
+    @_builtins.property
+    def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """Another node may hold hints for the replica. Not sent before 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -969,10 +980,11 @@ class ReplicaReadReplies(_message.Message):
         record: _abc.Iterable[_builtins.bytes] | None = ...,
         covers: _abc.Iterable[_builtins.int] | None = ...,
         marks: _abc.Iterable[_builtins.bytes] | None = ...,
+        behind: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "id", b"id", "marks", b"marks", "record", b"record", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "covers", b"covers", "id", b"id", "marks", b"marks", "record", b"record", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1306,6 +1318,7 @@ class AskSlice(_message.Message):
     ENTRIES_ONLY_FIELD_NUMBER: _builtins.int
     HIDES_MEMBERS_FIELD_NUMBER: _builtins.int
     XOR_FIELD_NUMBER: _builtins.int
+    RELAYS_HINTS_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """The prefix of the storage keys, after the token."""
     plain: _builtins.bool
@@ -1329,6 +1342,8 @@ class AskSlice(_message.Message):
     """With `brief`: the `xor` of the replica that has returned the range. A replica whose hash trees confirm it returns it
     as its `digest`. Nodes before 0.5.0 ignore this.
     """
+    relays_hints: _builtins.bool
+    """Pass the range's hints on to its replicas instead. Never sent to a release before 0.6.0."""
     def __init__(
         self,
         *,
@@ -1343,10 +1358,11 @@ class AskSlice(_message.Message):
         entries_only: _builtins.bool = ...,
         hides_members: _builtins.bool = ...,
         xor: _builtins.int = ...,
+        relays_hints: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "hides_members", b"hides_members", "limit", b"limit", "plain", b"plain", "records", b"records", "reverse", b"reverse", "room", b"room", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "hides_members", b"hides_members", "limit", b"limit", "plain", b"plain", "records", b"records", "relays_hints", b"relays_hints", "reverse", b"reverse", "room", b"room", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1785,6 +1801,7 @@ class TellSlice(_message.Message):
     LOOKED_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     XOR_FIELD_NUMBER: _builtins.int
+    BEHIND_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     status: _builtins.int
     """A value of ReplyStatus."""
@@ -1795,6 +1812,8 @@ class TellSlice(_message.Message):
     """With `brief`: a digest of the fingerprints, sent instead of all columns."""
     xor: _builtins.int
     """For a large slice: the XOR of the fingerprints of all records that were examined."""
+    behind: _builtins.bool
+    """As in ReplicaReadReplies."""
     @_builtins.property
     def key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Storage keys, in order."""
@@ -1824,10 +1843,11 @@ class TellSlice(_message.Message):
         looked: _builtins.int = ...,
         digest: _builtins.int = ...,
         xor: _builtins.int = ...,
+        behind: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "digest", b"digest", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

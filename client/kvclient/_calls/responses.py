@@ -66,4 +66,6 @@ def write_of(operation: Operation, names: AckNames) -> WriteResult:
     """Return the result of a put or delete, or raise its error."""
     if operation.error is not None:
         require_answer(operation)
-    return WriteResult(operation.seen, names[operation.detail], operation.timestamp)
+    return WriteResult(
+        operation.seen, names[operation.detail], operation.timestamp, operation.is_weak
+    )

@@ -94,6 +94,7 @@ class Operation:
         "id",
         "is_done",
         "is_put",
+        "is_weak",
         "key",
         "keyspace",
         "kind",
@@ -185,6 +186,7 @@ class Operation:
         lost to it. For an increment, the counter's new value.
         """
         self.detail: Any = None
+        self.is_weak = False
 
     def restart_write(self, write_id: bytes, timestamp: int) -> None:
         """Turn this into a new write of the same value, with the previous response's context."""

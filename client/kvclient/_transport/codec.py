@@ -287,10 +287,11 @@ def read_puts(results: pb.PutResults, unanswered: dict[int, Operation]) -> list[
         results.newer[:] or zeros,
         results.latest[:] or zeros,
         results.number[:] or blanks,
+        results.weak[:] or [False] * len(ids),
     )
     rows = list(zip(ids, *columns, strict=True))
     answered = []
-    for number, context, acked, newer, latest, counted in rows:
+    for number, context, acked, newer, latest, counted, is_weak in rows:
         operation = unanswered.pop(number, None)
         if operation is None or not operation.is_put:
             continue
@@ -299,6 +300,7 @@ def read_puts(results: pb.PutResults, unanswered: dict[int, Operation]) -> list[
         operation.newer = newer
         operation.latest = latest
         operation.shown = counted
+        operation.is_weak = is_weak
         answered.append(operation)
     return answered
 

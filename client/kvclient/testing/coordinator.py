@@ -60,7 +60,9 @@ class Coordinator:
             keyspace=self.keyspace, key=key.encode(), value=value, context=context, w=w or 0
         )
         response = kv_pb2.PutResponse.FromString(self._call("Put", request.SerializeToString()))
-        return WriteResult(response.context, tuple(response.acked_by), response.timestamp)
+        return WriteResult(
+            response.context, tuple(response.acked_by), response.timestamp, response.weak
+        )
 
     def _call(self, method: str, request: bytes) -> bytes:
         path = f"/kvnode.v1.KV/{method}"

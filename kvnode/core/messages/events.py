@@ -89,6 +89,8 @@ class ReplicaWriteReply(NamedTuple):
     """
     more: int = 0
     """The reply also acknowledges this many further writes, whose ids directly follow `id`."""
+    is_unproven: bool = False
+    """Whether the replica may lack earlier writes, so that its acknowledgement counts last."""
 
 
 class ReplicaRead(NamedTuple):
@@ -125,6 +127,8 @@ class ReplicaReadReply(NamedTuple):
     """
     marks: bytes = b""
     """In a reply to PREPARE, the partition's acceptor state (kvnode.core.replica.paxos_marks)."""
+    is_behind: bool = False
+    """Whether another node may hold hints for the replica, so that its reply counts last."""
 
 
 class ClientGet(NamedTuple):
@@ -273,6 +277,11 @@ class PeerResponsive:
 
 
 @dataclass(slots=True)
+class ContactLost:
+    """An event: this node has not served its peers for a while, although its links may be open."""
+
+
+@dataclass(slots=True)
 class PeerClock:
     """A reading of a peer's wall clock in ms since 1970, taken at this node's instant `at`."""
 
@@ -357,6 +366,7 @@ Event = (
     | PeerDown
     | PeerSuspect
     | PeerResponsive
+    | ContactLost
     | PeerClock
     | PeerRoundTrip
     | SyncedUpTo

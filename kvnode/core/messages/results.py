@@ -30,6 +30,8 @@ class PutResult(NamedTuple):
     # For an increment, the counter's new value. For a touch (a TTL update), "0" if the key does not
     # exist.
     number: bytes = b""
+    is_weak: bool = False
+    """Whether the quorum needed a fallback node or an unproven replica."""
 
 
 class SiblingReport(NamedTuple):

@@ -90,6 +90,8 @@ class SliceRequest(NamedTuple):
     """With `is_digest_only`, the `xor` of that owner's response
     (kvnode.core.requests.scan.tree_check).
     """
+    relays_hints: bool = False
+    """Whether the receiver is a fallback node, which must pass the range's hints on instead."""
 
 
 class SliceResponse(NamedTuple):
@@ -126,6 +128,8 @@ class SliceResponse(NamedTuple):
     """For a large slice of a keyspace, the XOR of the hashes of all records that were examined
     before `place`, whether or not they match the filter. Otherwise it is 0.
     """
+    is_behind: bool = False
+    """Whether another node may hold hints for the replica, so that its response counts last."""
 
 
 def refuse_slice(request: SliceRequest | SliceResponse, status: Status) -> SliceResponse:

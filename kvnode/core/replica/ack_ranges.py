@@ -33,16 +33,20 @@ def apply_ordinary_puts(
     All other writes are yielded in order, for the caller to apply. Without `as_ranges`, each put
     gets a reply of its own, as nodes before release 0.3.0 require.
     """
-    # Each range is [first id, last id, whether any of its records is not yet synced to disk].
+    # Each range is [first id, last id, whether any of its records is not yet synced to disk,
+    # whether the replica is unproven for its keys].
     ranges: list[list[int]] = []
     for write in event.writes:
         is_due = write.id and not write.fallback_for and now <= write.deadline_us
+        is_unproven = replica.proofs.is_missed and replica.may_lack_writes(write.key)
         if not (is_due and replica.accept_without_decoding(write)):
             yield write
-        elif ranges and as_ranges and write.id == ranges[-1][1] + 1:
-            ranges[-1][1:] = write.id, ranges[-1][2] or replica.is_dirty(write.key)
+        elif (
+            ranges and as_ranges and write.id == ranges[-1][1] + 1 and is_unproven == ranges[-1][3]
+        ):
+            ranges[-1][1:3] = write.id, ranges[-1][2] or replica.is_dirty(write.key)
         else:
-            ranges.append([write.id, write.id, replica.is_dirty(write.key)])
-    for first, last, has_dirty in ranges:
-        reply = _new(ReplicaWriteReply, (first, _DONE, _NOTHING, last - first))
+            ranges.append([write.id, write.id, replica.is_dirty(write.key), is_unproven])
+    for first, last, has_dirty, unproven in ranges:
+        reply = _new(ReplicaWriteReply, (first, _DONE, _NOTHING, last - first, unproven))
         out.send(event.sender, reply, durable=bool(has_dirty))

@@ -48,13 +48,13 @@ class UnprovenPartitions:
         "_compared",
         "_generation",
         "_is_changed",
-        "_is_missed",
         "_number",
         "_owned",
         "_topology",
         "_unproven",
         "comparisons",
         "fences",
+        "is_missed",
         "on_marked",
     )  # fmt: skip
 
@@ -72,8 +72,11 @@ class UnprovenPartitions:
         """
         self._generation = 0
         self._is_changed = False
-        self._is_missed: bool | None = None
-        """The cached value of `is_missed`, or None if it must be recomputed."""
+        self.is_missed = False
+        """Whether this node is still catching up in a partition for which it already serves reads.
+
+        Partitions in which this node is only a pending replica are ignored.
+        """
         self.comparisons = Comparisons(number, topology)
         self.fences = Fences(number, topology, store_id)
         self.on_marked: Callable[[], None] = lambda: None
@@ -105,17 +108,6 @@ class UnprovenPartitions:
         """
         fences = self.fences
         return fences.is_named and partition not in self._unproven and fences.is_fenced(partition)
-
-    @property
-    def is_missed(self) -> bool:
-        """Whether this node is still catching up in a partition for which it already serves reads.
-
-        Partitions in which this node is only a pending replica are ignored.
-        """
-        if self._is_missed is None:
-            owners = self._topology.owner_numbers
-            self._is_missed = any(self._number in owners[each] for each in self._unproven)
-        return self._is_missed
 
     def served(self) -> list[Partition]:
         """Return the partitions of which this node is a current replica, and not a pending one."""
@@ -156,7 +148,6 @@ class UnprovenPartitions:
 
         The caller must discard their node clocks in the same write batch.
         """
-        self._is_missed = None
         self._generation += 1
         partitions = list(partitions)
         self.fences.unfence(partitions)
@@ -194,7 +185,6 @@ class UnprovenPartitions:
         self._topology = topology
         self.comparisons.follow(topology)
         self.fences.follow(topology)
-        self._is_missed = None
         self._owned = frozenset(self.owned())
         for partition in [each for each in self._unproven if each not in self._owned]:
             del self._unproven[partition]
@@ -217,7 +207,9 @@ class UnprovenPartitions:
         if not unproven_generation or self._unproven.get(partition) != unproven_generation:
             return False
         self._compared.setdefault(partition, {})[peer] = is_peer_proven
-        return self._prove_one(partition)
+        if is_proven := self._prove_one(partition):
+            self._update_missed()
+        return is_proven
 
     def waits_for(self, partition: Partition) -> tuple[NodeNumber, ...]:
         """Return the replicas with which this node has not yet completed an anti-entropy comparison
@@ -258,6 +250,11 @@ class UnprovenPartitions:
     def _prove(self) -> None:
         for partition in [*self._unproven]:
             self._prove_one(partition)
+        self._update_missed()
+
+    def _update_missed(self) -> None:
+        owners = self._topology.owner_numbers
+        self.is_missed = any(self._number in owners[each] for each in self._unproven)
 
     def _prove_one(self, partition: Partition) -> bool:
         compared = self._compared.get(partition, {})
@@ -267,7 +264,6 @@ class UnprovenPartitions:
         del self._unproven[partition]
         self._compared.pop(partition, None)
         self._is_changed = True
-        self._is_missed = None
         return True
 
 

@@ -125,8 +125,8 @@ class Replica(RecordStore):
 
     __slots__ = (
         "_issuer", "_partition_shift", "behind_ms", "clock", "has_repair_space",
-        "has_reserve", "losses", "narrow", "number", "peer_levels", "refuses", "round_trips_us",
-        "space", "topology",
+        "has_reserve", "is_behind", "losses", "narrow", "number", "peer_levels", "refuses",
+        "round_trips_us", "space", "topology",
     )  # fmt: skip
 
     def __init__(
@@ -156,6 +156,8 @@ class Replica(RecordStore):
         )
         self.number = number
         self.clock = clock
+        self.is_behind = False
+        """Whether another node may hold hints for this one (kvnode.core.jobs.rejoin.contact)."""
         self.losses = 0
         """How often this process has found that its store may have lost records."""
         self.behind_ms = 0
@@ -186,6 +188,15 @@ class Replica(RecordStore):
     def is_proven(self) -> bool:
         """Whether this node has caught up with all acknowledged writes in all its partitions."""
         return self.proofs.is_whole
+
+    def may_lack_writes(self, key: StorageKey) -> bool:
+        """Return whether this node is a current replica of a key's partition, but is unproven.
+
+        A pending replica does not count, because a write also needs a quorum of the current ones.
+        """
+        partition = self._partition(key)
+        is_current = self.number in self.topology.owner_numbers[partition]
+        return is_current and not self.proofs.is_proven(partition)
 
     def last_own(self, partition: Partition) -> Dot:
         """Return the id (dot) of the last write of this process's current actor in a partition.
@@ -455,7 +466,9 @@ class Replica(RecordStore):
         status = _DONE if is_proven else Status.UNPROVEN
         if data and request.metadata_only:
             data = metadata_of(data)
-        return _new(ReplicaReadReply, (request.id, status, data or b"", passed, b""))
+        return _new(
+            ReplicaReadReply, (request.id, status, data or b"", passed, b"", self.is_behind)
+        )
 
     def _merge(self, request: ReplicaWrite) -> ReplicaWriteReply:
         key = request.key

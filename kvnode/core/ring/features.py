@@ -109,6 +109,8 @@ class FeatureLevel(IntEnum):
     """Reports whether it reaches a peer and holds hints for it (kvnode.core.jobs.rejoin)."""
     MISSING_KEYS = V0_6
     """Restores only the absent keys of a backup (kvnode.runtime.clients.missing_keys)."""
+    WEAK_RESPONSES = V0_6
+    """Counts weak responses last, and passes hints on (kvnode.core.requests.hint_relay)."""
 
     ALL_WRITE_OPERATIONS = V0_3
     """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""

@@ -85,6 +85,12 @@ def node_metrics(
         ("Extra (hedged) requests sent because a replica was slow."),
         node.coordinator.hedges,
     )
+    yield (
+        "counter",
+        "weak_writes",
+        "Writes whose quorum needed a fallback node, or a replica that is catching up.",
+        node.coordinator.weak_writes,
+    )
     yield from _conditional_metrics(node.coordinator.conditional.stats)
     yield from _feed_metrics(clients.feeds)
     journal_bytes = node.replica.journal.size

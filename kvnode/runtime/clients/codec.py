@@ -87,7 +87,7 @@ def encode_results(
 
 def fill_put_results(columns: kv_pb2.PutResults, puts: Sequence[PutResult]) -> None:
     """Append put results to the columns of a frame."""
-    ids, contexts, acked, newer, latest, numbers = zip(*puts, strict=True)
+    ids, contexts, acked, newer, latest, numbers, weak = zip(*puts, strict=True)
     columns.id.extend(ids)
     columns.context.extend(contexts)
     columns.acked.extend(map(pack_nodes, acked))
@@ -97,6 +97,8 @@ def fill_put_results(columns: kv_pb2.PutResults, puts: Sequence[PutResult]) -> N
         columns.latest.extend(latest)
     if any(numbers):
         columns.number.extend(numbers)
+    if True in weak:
+        columns.weak.extend(weak)
 
 
 def encode_detail(

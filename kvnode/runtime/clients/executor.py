@@ -324,7 +324,12 @@ class Execution:
         if isinstance(result, PutResult):
             assert isinstance(op, ClientWrite)
             return WriteResult(
-                result.context, op.timestamp, result.acked, result.number, result.newer
+                result.context,
+                op.timestamp,
+                result.acked,
+                result.number,
+                result.newer,
+                result.is_weak,
             )
         if isinstance(result, ListResult):
             assert isinstance(op, ClientList)

@@ -155,9 +155,9 @@ def _answer(waiters: Sequence[_Waiter], result: Result) -> None:
         for waiter in waiters:
             waiter.requester.on_results((result._replace(id=waiter.write.id),))
         return
-    _, context, acked, newer, latest, total = result
+    _, context, acked, newer, latest, total, is_weak = result
     number = int(total) - sum([waiter.amount for waiter in waiters])
     for waiter in waiters:
         number += waiter.amount
-        own = waiter.write.id, context, acked, newer, latest, b"%d" % number
+        own = waiter.write.id, context, acked, newer, latest, b"%d" % number, is_weak
         waiter.requester.on_results((_new(PutResult, own),))

@@ -81,6 +81,7 @@ class WriteResult(NamedTuple):
     """As in PutResult: a counter's new value, or "0" if a touch found no value."""
     newer: int = 0
     """As in PutResult. A caller that supplies the timestamp has to restamp the write itself."""
+    is_weak: bool = False
 
 
 class ConditionalCall(NamedTuple):

@@ -309,7 +309,10 @@ class UnaryCalls:
         )
         result = await self._write(write, context)
         return kv_pb2.PutResponse(
-            context=result.context, timestamp=result.timestamp, acked_by=self._acked_by(result)
+            context=result.context,
+            timestamp=result.timestamp,
+            acked_by=self._acked_by(result),
+            weak=result.is_weak,
         ).SerializeToString()
 
     async def _write(self, write: Write, context: Context) -> WriteResult:

@@ -82,13 +82,20 @@ _WRITES = (
     ("fallback_for", 0), ("admitted", False),
 )  # fmt: skip
 """The columns of a message after its ids, as `columns_of` expects them."""
-_WRITE_REPLIES = (("status", 0), ("record", b""), ("more", 0))
+_WRITE_REPLIES = (("status", 0), ("record", b""), ("more", 0), ("unproven", False))
 _READS = (
     ("key", None), ("timeout_ms", None), ("watermark", b""), ("stand_in", 0), ("metadata_only", 0),
     ("ballot", b""),
 )  # fmt: skip
-_READ_REPLIES = (("status", 0), ("record", None), ("covers", 0), ("marks", b""))
-_RESULTS = (("context", None), ("acked", None), ("newer", 0), ("latest", 0), ("number", b""))
+_READ_REPLIES = (("status", 0), ("record", None), ("covers", 0), ("marks", b""), ("behind", False))
+_RESULTS = (
+    ("context", None),
+    ("acked", None),
+    ("newer", 0),
+    ("latest", 0),
+    ("number", b""),
+    ("weak", False),
+)
 _record_of = attrgetter("record")
 _make: Any = tuple.__new__
 """Builds a named tuple from a row with all its fields, in a third of the constructor's time."""
@@ -338,8 +345,10 @@ def _with_moments(writes: Sequence[ClientWrite], columns: peer_pb2.Forwards) -> 
 
 
 def _encode_write_replies(columns: peer_pb2.ReplicaWriteReplies, group: list[Any]) -> None:
-    ids, statuses, records, more = zip(*group, strict=True)
+    ids, statuses, records, more, unproven = zip(*group, strict=True)
     columns.id.extend(ids)
+    if True in unproven:
+        columns.unproven.extend(unproven)
     if any(more):
         columns.more.extend(more)
     if any(statuses):
@@ -349,9 +358,9 @@ def _encode_write_replies(columns: peer_pb2.ReplicaWriteReplies, group: list[Any
 
 
 def _decode_write_replies(columns: peer_pb2.ReplicaWriteReplies) -> list[ReplicaWriteReply]:
-    ids, statuses, records, more = columns_of(columns, _WRITE_REPLIES)
+    ids, statuses, records, more, unproven = columns_of(columns, _WRITE_REPLIES)
     bounded = map(min, more, repeat(FRAME_OPERATIONS_MAX))
-    rows = zip(ids, map(_status_of, statuses), records, bounded, strict=True)
+    rows = zip(ids, map(_status_of, statuses), records, bounded, unproven, strict=True)
     return [*map(_make, repeat(ReplicaWriteReply), rows)]
 
 
@@ -392,25 +401,29 @@ def _decode_reads(columns: peer_pb2.ReplicaReads, now: Instant) -> list[ReplicaR
 
 
 def _encode_read_replies(columns: peer_pb2.ReplicaReadReplies, group: list[Any]) -> None:
-    ids, statuses, records, covers, marks = zip(*group, strict=True)
+    ids, statuses, records, covers, marks, behind = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.record.extend(records)
     if any(statuses):
         columns.status.extend(statuses)
     if any(covers):
         columns.covers.extend(map(int, covers))
+    if True in behind:
+        columns.behind.extend(behind)
     if any(marks):
         columns.marks.extend(marks)
 
 
 def _decode_read_replies(columns: peer_pb2.ReplicaReadReplies) -> list[ReplicaReadReply]:
-    ids, statuses, records, covers, marks = columns_of(columns, _READ_REPLIES)
+    ids, statuses, records, covers, marks, behind = columns_of(columns, _READ_REPLIES)
     if not {*map(len, marks)} <= {0, MARKS_BYTES}:
         raise BadFrame(f"a replica's Paxos state must have {MARKS_BYTES} bytes")
-    rows = zip(ids, map(_status_of, statuses), records, map(bool, covers), marks, strict=True)
+    rows = zip(
+        ids, map(_status_of, statuses), records, map(bool, covers), marks, behind, strict=True
+    )
     return [*map(_make, repeat(ReplicaReadReply), rows)]
 
 
 def _decode_results(columns: kv_pb2.PutResults) -> list[PutResult]:
-    ids, contexts, acked, newer, latest, numbers = columns_of(columns, _RESULTS)
-    return [*map(PutResult, ids, contexts, map(unpack_nodes, acked), newer, latest, numbers)]
+    ids, contexts, acked, *others = columns_of(columns, _RESULTS)
+    return [*map(PutResult, ids, contexts, map(unpack_nodes, acked), *others)]

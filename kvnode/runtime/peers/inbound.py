@@ -23,6 +23,7 @@ from typing import Any
 from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages.events import (
     ClientWrite,
+    ContactLost,
     ErrorCode,
     Failure,
     NodeNumber,
@@ -280,6 +281,7 @@ class InboundLinks:
         """
         for accepted in list(self._streams.values()):
             accepted.end()
+        self._pump.submit(ContactLost())
 
     def broadcast_topology(self) -> None:
         """Send the new topology to every peer now, ahead of any reply that depends on it.

@@ -29,6 +29,7 @@ def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
     row.slice.records, row.slice.alone = request.with_records, request.is_only_replica
     row.slice.brief, row.slice.entries_only = request.is_digest_only, span.is_entries_only
     row.slice.hides_members, row.slice.xor = span.hides_members, request.xor
+    row.slice.relays_hints = request.relays_hints
 
 
 def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
@@ -53,6 +54,7 @@ def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
         is_only_replica=fields.alone,
         is_digest_only=fields.brief,
         xor=fields.xor,
+        relays_hints=fields.relays_hints,
     )
 
 
@@ -69,7 +71,7 @@ def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
     if response.expiries.count(FOREVER) < len(response.expiries):
         row.lasts.extend(response.expiries)
     row.record.extend(response.records)
-    row.digest, row.xor = response.digest, response.xor
+    row.digest, row.xor, row.behind = response.digest, response.xor, response.is_behind
 
 
 def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
@@ -103,4 +105,5 @@ def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
         row.looked,
         row.digest,
         row.xor,
+        row.behind,
     )

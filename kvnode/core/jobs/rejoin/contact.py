@@ -4,6 +4,9 @@ A node's own links show neither. A peer may still dial its old address, and it t
 this node's writes to fallback nodes. The node therefore requests a report from each peer that
 becomes reachable, and repeats the request until the report shows nothing outstanding.
 
+Until then the node is *behind*: its responses to reads count last. It is also behind while it
+reaches no majority of its region, because its peers may notice the end of an outage before it does.
+
 This is not a `Service`, because a failed job must not pause it.
 
 Invariants:
@@ -41,6 +44,7 @@ class ContactCheck:
         self._awaited: dict[NodeNumber, ContactReport | None] = {}
         """The latest report, if any, of each reachable peer that has something outstanding."""
         self._status_senders: set[NodeNumber] = set()
+        self._update()
 
     @property
     def unconfirmed(self) -> list[NodeNumber]:
@@ -60,14 +64,29 @@ class ContactCheck:
 
     def on_up(self, peer: NodeNumber) -> None:
         """Request a new report from a peer that has become reachable."""
-        self.on_down(peer)
-        self._awaited[peer] = None
+        self._tasks.cancel(peer.__eq__)
+        self._awaited[peer], self._replica.is_behind = None, True
         self._tasks.start(peer, self._await(peer))
 
     def on_down(self, peer: NodeNumber) -> None:
         """Stop waiting for a peer that has become unreachable."""
         self._awaited.pop(peer, None)
         self._tasks.cancel(peer.__eq__)
+        self._update()
+
+    def on_contact_lost(self) -> None:
+        """Request new reports from all peers, which may have given this node up meanwhile."""
+        for peer in sorted(self._coordinator.reachable):
+            self.on_up(peer)
+
+    def on_hint(self, peer: NodeNumber) -> None:
+        """Handle the delivery of a hint, which reveals an outage that this node may have missed."""
+        if peer not in self._awaited and peer in self._coordinator.reachable:
+            self.on_up(peer)
+
+    def on_topology(self) -> None:
+        """Handle a change of the members."""
+        self._update()
 
     def on_status(self, peer: NodeNumber) -> None:
         """Record that a peer's status report has arrived."""
@@ -84,6 +103,8 @@ class ContactCheck:
             self._awaited[peer] = report = yield from self._request_report(peer)
             if report is not None and self._is_clear(report):
                 del self._awaited[peer]
+            self._update()
+            if peer not in self._awaited:
                 return
             crowding = 1 + len(self._awaited) // _PEERS_AT_FULL_RATE
             yield Sleep(self._runner.tick.now + pause_us * crowding)
@@ -99,6 +120,17 @@ class ContactCheck:
         if peer in self._status_senders or not supports(peer, FeatureLevel.TOPOLOGY_CHANGES):
             return ContactReport(0, 0, (self._replica.number,))
         return None
+
+    def _update(self) -> None:
+        topology, own = self._replica.topology, self._replica.number
+        # A peer that reaches nobody cannot send hints, and must not slow down all other nodes.
+        if any(it is None or it.hints or it.healthy for it in self._awaited.values()):
+            self._replica.is_behind = True
+            return
+        region = topology.region_of.get(own)
+        near = topology.active([x.number for x in topology.members if x.region == region])
+        reached = len(self._coordinator.reachable.intersection(near)) + 1
+        self._replica.is_behind = 2 * reached <= len(near)
 
     def _is_clear(self, report: ContactReport) -> bool:
         is_linked = self._replica.number in report.healthy and not self._unreached(report)

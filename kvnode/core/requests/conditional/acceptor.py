@@ -55,7 +55,7 @@ class KeyAcceptor:
         if not replica.has_reserve:
             return ReplicaReadReply(request.id, Status.REFUSED_FULL, _NOTHING, False)
         replica.marks.raise_promise(partition, ballot, replica.turn)
-        _, status, record, covers, _ = replica.on_read(request, now)
+        _, status, record, covers, *_ = replica.on_read(request, now)
         marks = replica.marks.of(partition).encode()
         return ReplicaReadReply(request.id, status, record, covers, marks)
 

@@ -151,6 +151,11 @@ class Coordinator:
         """The number of hedged read requests sent so far."""
         return self._hedging.spent
 
+    @property
+    def weak_writes(self) -> int:
+        """The number of writes so far whose quorum has needed a weak acknowledgement."""
+        return self._writes.replication.weak_writes
+
     def is_healthy(self, node: NodeNumber) -> bool:
         """Return whether a node is this one, or is reachable and not suspected."""
         return self._ops.is_healthy(node)
@@ -573,12 +578,16 @@ class Coordinator:
         """Return the fallback nodes that may replace unreachable replicas."""
         if not op.request.keyspace.sloppy:
             return ()
+        holders = [node for node in op.holders if node not in op.remote]
+        return self.fallbacks_of(op.request.key, op.owners, holders)
+
+    def fallbacks_of(
+        self, key: StorageKey, owners: Sequence[NodeNumber], holders: Sequence[NodeNumber]
+    ) -> list[NodeNumber]:
+        """Return a key's first healthy fallback nodes: in each region, as many as it has owners."""
         ops = self._ops
-        spare = ops.fallbacks(op.request.key, [n for n in op.holders if n not in op.remote])
-        # Each region offers as many fallback nodes as it has owners.
-        return [
-            n for n in spare if n in ops.neighbors(n, spare)[: len(ops.neighbors(n, op.owners))]
-        ]
+        spare = ops.fallbacks(key, holders)
+        return [n for n in spare if n in ops.neighbors(n, spare)[: len(ops.neighbors(n, owners))]]
 
     def others(self, op: ReadOp) -> Sequence[NodeNumber]:
         """Return the reachable replicas that do not count towards r, such as those that are still

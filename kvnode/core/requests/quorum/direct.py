@@ -6,6 +6,7 @@ replicas and returned it. A replica therefore answers only if a coordinator woul
 - The replica is one of those that reads use, and the partition is not moving.
 - Its topology epoch equals the client's, and therefore that of the other replicas that answer.
 - It has connected to another node since it started, and has caught up on the partition (is proven).
+- No other node may hold hints for it (it is not behind).
 - Its record is readable and durable.
 
 The replica that is asked for the value also checks that the record has at most one version and
@@ -129,6 +130,8 @@ class DirectReader:
         replica = self._replica
         topology, proofs = replica.topology, replica.proofs
         if epoch != topology.epoch or keyspace.other is not None or not self.has_met:
+            return False
+        if replica.is_behind and keyspace.sloppy:
             return False
         partition = partition_of_key(key, topology.partition_bits)
         if replica.number not in topology.owner_numbers[partition][: keyspace.n]:

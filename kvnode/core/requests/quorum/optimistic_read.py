@@ -70,7 +70,8 @@ class OptimisticRead:
 
     def expects(self, node: NodeNumber, reply: ReplicaReadReply) -> bool:
         """Return whether a response is one that the read has been waiting for, and counts."""
-        return reply.status is _DONE and node in self.contacted and node not in self.replies
+        is_strong = reply.status is _DONE and not reply.is_behind
+        return is_strong and node in self.contacted and node not in self.replies
 
     def result(self, last: ReplicaReadReply, cluster_key: bytes, wall_ms: int) -> GetResult | None:
         """Return the result once the last response has arrived, or None if it needs a `ReadOp`."""

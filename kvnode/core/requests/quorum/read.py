@@ -5,7 +5,7 @@
   time.
 - REPAIRING: the read repairs the replicas whose responses were stale (read repair), and waits up to
   `repair_wait_ms` for the repair. This makes quorum reads monotonic, and the result says if the
-  repair failed.
+  repair failed. If the result depends on a reply to the repair, the read waits until its deadline.
 - DONE: the read has returned a result or an error.
 
 In a keyspace with sloppy quorums, fallback nodes are asked in place of unreachable replicas. While
@@ -18,9 +18,10 @@ coordinator starts it again with the `remote` replicas as further sources.
 Invariants:
 - A result needs r distinct usable responses, from caught-up (proven) replicas or from fallback
   nodes that hold a hint for the key.
+- Weak responses count last (kvnode.core.requests.quorum.weak_reads).
 - A result also needs responses from each of the read's further `quorums` and `regions`.
 - The result covers everything that the session has seen.
-- No node is asked twice for the same data, and a node that has failed is not asked again.
+- A node that has failed is not asked again.
 - A replica that cannot read its record (abstains) never counts as reporting the key absent.
 
 See Dynamo (SOSP 2007), sections 4.5 and 5, and docs/internals/read-path.md.
@@ -32,7 +33,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import TypeAlias
 
-from kvnode.core.constants import NOT_RESPONDING, SILENT_MS
+from kvnode.core.constants import NOT_RESPONDING, SILENT_MS, WEAK_WAIT_US
 from kvnode.core.messages.events import (
     ClientGet,
     ErrorCode,
@@ -46,6 +47,7 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.requests.quorum.read_effects import ReadEffects
 from kvnode.core.requests.quorum.replies import UNREACHED, ReadReplies, with_node_clock_check
+from kvnode.core.requests.quorum.weak_reads import WeakQuorum
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
@@ -86,6 +88,8 @@ class ReadOp:
     __slots__ = (
         "_decision",
         "_fixed_time_ms",
+        "_is_sloppy",
+        "_is_unconfirmed",
         "_late",
         "_late_until_us",
         "_limits",
@@ -94,6 +98,7 @@ class ReadOp:
         "_reachable",
         "_repairing",
         "_waits_for_all",
+        "_weak",
         "contacted",
         "epoch",
         "expiry_time_ms",
@@ -180,6 +185,10 @@ class ReadOp:
         suspected nodes.
         """
         self._reachable = list(reachable)
+        self._weak: WeakQuorum | None = None
+        self._is_unconfirmed = False
+        """Whether a proven replica must confirm the result by accepting its repair."""
+        self._is_sloppy = request.keyspace.sloppy
         self._may_add_fallbacks = request.keyspace.sloppy
         """True if the keyspace allows sloppy quorums and the fallback nodes have not been added to
         the candidate nodes yet.
@@ -213,9 +222,15 @@ class ReadOp:
     ) -> None:
         """Record a node's response, and then finish the read or query more nodes if that is due."""
         is_ours = node in self.owners or node in self.contacted
-        if self.phase is Phase.DONE or node in self.replies.answered or not is_ours:
+        if self.phase is Phase.DONE or not is_ours:
             return
-        self.replies.add(node, reply, now - self.started_us)
+        is_second = self._stop_awaiting_second(node)
+        if node not in self.replies.answered:
+            self.replies.add(node, reply, now - self.started_us)
+        elif is_second:
+            self.replies.renew(node, reply, now - self.started_us)
+        else:
+            return
         self._evaluate(now, fx)
 
     def on_unreachable(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
@@ -223,14 +238,16 @@ class ReadOp:
         if node in self._repairing:
             self._repairing.remove(node)
             self.repair_failed = True
-            self._finish_if_repaired(fx)
+            self._finish_if_repaired(now, fx)
+        elif self._stop_awaiting_second(node) and node in self.replies.answered:
+            self._evaluate(now, fx)
         elif self.is_awaiting(node) and node not in self.replies.failed:
             self.replies.failed[node] = UNREACHED
             self._evaluate(now, fx)
 
     def on_suspect(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
         """Ask another node immediately in place of one that is now suspected."""
-        if node in self.contacted and not self.replies.has(node):
+        if (node in self.contacted and not self.replies.has(node)) or self._awaits_second(node):
             self._late.add(node)
             if self.phase is Phase.WAITING and not self._waits_for_all:
                 self._evaluate(now, fx)
@@ -254,7 +271,10 @@ class ReadOp:
                 self.repaired.append(node)
             if reply.record:
                 self._learn(reply.record)
-        self._finish_if_repaired(fx)
+            if self._is_unconfirmed and self.replies.is_usable_owner(node):
+                self._is_unconfirmed = False
+                self._wait_until(self._repair_ends_at(now), now, fx)
+        self._finish_if_repaired(now, fx)
 
     def on_wake(self, now: Instant, fx: Effects) -> None:
         """Handle a timer: send a hedged request, end a phase that has timed out, or fail the read
@@ -264,6 +284,8 @@ class ReadOp:
             return
         if now < min(self._phase_ends_us, self.request.deadline_us):
             fx.wake(self, min(self._phase_ends_us, self.request.deadline_us))
+        elif self.phase is Phase.REPAIRING and self._is_unconfirmed:
+            self._fail(fx, ErrorCode.TIMEOUT, "the deadline passed during a read repair", now)
         elif self.phase is Phase.REPAIRING:
             self.repair_failed = True
             self._finish(fx)
@@ -278,9 +300,20 @@ class ReadOp:
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Return whether this read is waiting for the node or may still ask it."""
-        if node in self._repairing:
+        if node in self._repairing or self._awaits_second(node):
             return True
         return (node in self.owners or node in self.contacted) and node not in self.replies.answered
+
+    def _awaits_second(self, node: NodeNumber) -> bool:
+        weak = self._weak
+        return weak is not None and node in weak.asked_again and self.phase is Phase.WAITING
+
+    def _stop_awaiting_second(self, node: NodeNumber) -> bool:
+        """Stop waiting for a replica's second response, and return whether it was awaited."""
+        if self._weak is None or not self._awaits_second(node):
+            return False
+        self._weak.asked_again.remove(node)
+        return True
 
     def _evaluate(self, now: Instant, fx: Effects) -> None:
         match self.phase:
@@ -305,6 +338,8 @@ class ReadOp:
         More data is needed if values are missing, the session's writes are not covered, or a
         conflict needs the votes of all owners.
         """
+        if self.replies.strong < self.request.r and self._is_sloppy and self._asks_more(now, fx):
+            return
         self.replies.merge(in_full=self.request.explain)
         if self.replies.usable < self.request.r:
             self._request_replacements(now, fx)
@@ -326,6 +361,29 @@ class ReadOp:
             self._vote(now, fx)
         else:
             self._decide(now, fx)
+
+    def _asks_more(self, now: Instant, fx: Effects) -> bool:
+        """Ask the nodes that may know better than the weak responses. Return whether to wait."""
+        if self._weak is None:
+            wait_us = min(WEAK_WAIT_US, (self.request.deadline_us - now) // 2)
+            self._weak = WeakQuorum(Instant(now + wait_us))
+        if now >= self._weak.until_us:
+            return False
+        nodes = self._weak.next_requests(
+            self.replies,
+            self.request.r,
+            replicas=[x for x in self._reachable if x in self.owners and fx.is_healthy(x)],
+            fallbacks=lambda: fx.fallbacks(self),
+            contacted=self.contacted,
+        )
+        if nodes is None:
+            return False
+        self._wait_until(self._weak.until_us, now, fx)
+        for node in nodes:
+            if node not in self.contacted:
+                self.contacted.append(node)
+            fx.request_read(self, node)
+        return True
 
     def _unmet_quorums(self) -> list[Quorum]:
         answered = self.replies.answered
@@ -396,16 +454,27 @@ class ReadOp:
         self.phase = Phase.REPAIRING
         for node in stale[:]:
             fx.repair(self, node, state)
+        can_confirm = any(map(self.replies.is_usable_owner, stale))
+        self._is_unconfirmed = can_confirm and self.replies.may_have_reaped_version()
         self._wait_until(self._repair_ends_at(now), now, fx)
 
     def _repair_ends_at(self, now: Instant) -> int:
+        if self._is_unconfirmed:
+            return self.request.deadline_us
         return now + self._limits.repair_wait_ms * 1_000 + self.round_trip_us
 
     def _learn(self, record: Encoded) -> None:
         if self.replies.learn(record):
             self._decision = self.replies.decide(self.request, now_ms=self.expiry_time_ms)
 
-    def _finish_if_repaired(self, fx: Effects) -> None:
+    def _finish_if_repaired(self, now: Instant, fx: Effects) -> None:
+        if self._is_unconfirmed and not any(map(self.replies.is_usable_owner, self._repairing)):
+            # No proven replica has accepted the repair, so their own records must decide.
+            self._is_unconfirmed, self._repairing = False, []
+            if self.replies.forget_unproven():
+                self.phase = Phase.WAITING
+                self._evaluate(now, fx)
+                return
         if self.phase is Phase.REPAIRING and not self._repairing:
             self._finish(fx)
 
@@ -434,6 +503,7 @@ class ReadOp:
         self.request = stricter
         self.replies = self.replies.for_retry(self.wanted.seen, self.outstanding())
         self.contacted.clear()
+        self._weak = None
         return self._request_more(fx, len(self._reachable)) > 0
 
     def _give_up(self, now: Instant, fx: Effects) -> None:

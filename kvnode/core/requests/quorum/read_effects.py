@@ -35,6 +35,9 @@ class ReadEffects(Protocol[Read]):
         receiving the key's partition.
         """
 
+    def is_healthy(self, node: NodeNumber) -> bool:
+        """Return whether a node is this one, or is reachable and not suspected."""
+
     def is_suspect(self, node: NodeNumber) -> bool:
         """Return whether the failure detector suspects a node."""
 

@@ -53,7 +53,7 @@ class Replication:
     the write quorum is met or has failed.
     """
 
-    __slots__ = ("_cluster_key", "_limits", "_ops", "_replica")
+    __slots__ = ("_cluster_key", "_limits", "_ops", "_replica", "weak_writes")
 
     def __init__(
         self,
@@ -66,6 +66,8 @@ class Replication:
         self._replica = replica
         self._limits = limits
         self._cluster_key = cluster_key
+        self.weak_writes = 0
+        """The number of writes whose quorum has needed a weak acknowledgement."""
 
     def start(self, op: WriteOp) -> None:
         """Send a batch of writes to the other replicas. This node's own acknowledgement counts once
@@ -75,7 +77,10 @@ class Replication:
         ops.add_writes(op)
         is_hint = replica.number not in op.holders
         is_dirty = is_hint or any(map(replica.is_dirty, map(_key_of, op.writes)))
-        own = _new(ReplicaWriteReply, (op.id, _DONE, b"", len(op.writes) - 1))
+        is_unproven = replica.proofs.is_missed and any(
+            map(replica.may_lack_writes, map(_key_of, op.writes))
+        )
+        own = _new(ReplicaWriteReply, (op.id, _DONE, b"", len(op.writes) - 1, is_unproven))
         ops.out.send(replica.number, own, durable=is_dirty)
         messages, unhealthy = op.messages(), []
         near, remote_messages = op.holders, messages
@@ -112,8 +117,10 @@ class Replication:
                 self.on_reply(op, node, reply)
         elif reply.status is _DONE:
             state = self._merge_returned(op, reply.record) if reply.record else None
-            if op.on_ack(node, state, ops.now):
+            if op.on_ack(node, state, ops.now, is_unproven=reply.is_unproven):
                 self._succeed(op)
+            elif op.weak:
+                ops.wake_by(op.counts_weak_at, op.id + len(op.writes) - 1)
         elif reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
             # This node has since received the newer topology that the replica required.
             self.follow(op)
@@ -126,7 +133,10 @@ class Replication:
         suspected nodes is over.
         """
         ops = self._ops
-        if len(op.writes) > 1 and ops.now >= op.deadline_us:
+        op.counts_weak = ops.now >= op.counts_weak_at
+        if op.weak and op.is_met():
+            self._succeed(op)
+        elif len(op.writes) > 1 and ops.now >= op.deadline_us:
             for single in ops.singles(op):
                 self.on_wake(single)
         elif ops.now >= op.deadline_us:
@@ -146,7 +156,10 @@ class Replication:
     def on_suspect(self, op: WriteOp, node: NodeNumber) -> None:
         """Send the write to a fallback node too, in place of a node that is now suspected."""
         op.on_suspect(node)
-        if not self._add_fallback(op, op.slot_of(node)) and op.depends_on_suspects():
+        has_fallback = self._add_fallback(op, op.slot_of(node))
+        if op.weak and op.is_met():
+            self._succeed(op)
+        elif not has_fallback and op.depends_on_suspects():
             self._ops.wait_for_suspects(op.id, op)
 
     def on_node_failed(
@@ -156,9 +169,12 @@ class Replication:
         if w acknowledgements are now impossible.
         """
         is_impossible = op.on_failure(node, answer, self._ops.now)
-        if may_replace and self._add_fallback(op, op.slot_of(node)):
+        has_fallback = may_replace and self._add_fallback(op, op.slot_of(node))
+        if op.weak and op.is_met():
+            self._succeed(op)
+        elif has_fallback:
             return
-        if is_impossible:
+        elif is_impossible:
             self._fail(op, "too few replicas can still acknowledge")
         elif op.depends_on_suspects():
             self._ops.wait_for_suspects(op.id, op)
@@ -257,17 +273,22 @@ class Replication:
         if not self._ops.remove_writes(op):
             return
         acked, results = tuple(op.acked), []
+        if is_weak := bool(op.weak and op.weak_quorums()):
+            self.weak_writes += len(op.writes)
         for write, applied in zip(op.writes, op.applied, strict=True):
             if applied.change is None and not op.returned:
                 # The record has only this write's version, so the record's causal context is the
                 # one to return to the client.
                 context = sign_vector(self._cluster_key, write.key, vector_of(applied.encoded))
-                results.append(_new(PutResult, (write.id, context, acked, 0, 0, applied.number)))
+                fields = write.id, context, acked, 0, 0, applied.number, is_weak
+                results.append(_new(PutResult, fields))
             else:
-                results.append(self._result(op, write, applied))
+                results.append(self._result(op, write, applied, is_weak=is_weak))
         self._ops.answer_writes(op.origin, results)
 
-    def _result(self, op: WriteOp, write: ClientWrite, applied: AppliedWrite) -> PutResult:
+    def _result(
+        self, op: WriteOp, write: ClientWrite, applied: AppliedWrite, *, is_weak: bool
+    ) -> PutResult:
         change, wall_ms = applied.decoded(write.key), self._ops.wall_ms
         states = (change.record, *op.returned)
         newer, latest, number = write.operation.outcome(write, change, states, wall_ms)
@@ -278,7 +299,7 @@ class Replication:
             newer = write.timestamp
         seen = writer_context(write.seen, change, states)
         context = sign_context(self._cluster_key, write.key, seen)
-        return PutResult(write.id, context, tuple(op.acked), newer, latest, number)
+        return PutResult(write.id, context, tuple(op.acked), newer, latest, number, is_weak)
 
     def _fail(self, op: WriteOp, why: str) -> None:
         if self._ops.remove_writes(op):

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import ClientGet, NodeNumber, ReplicaReadReply, ReplyReport, Status
@@ -20,6 +21,7 @@ from kvnode.core.versions.dvvset import (
     EMPTY,
     NOTHING_SEEN,
     Context,
+    Dot,
     Record,
     clashes,
     covers_all,
@@ -58,6 +60,7 @@ class ReadReplies:
         "merged",
         "metadata_only",
         "reaped",
+        "strong",
         "usable",
         "usable_owners",
     )
@@ -91,6 +94,8 @@ class ReadReplies:
         those from fallback nodes that hold a hint for the key.
         """
         self.usable_owners = 0
+        self.strong = 0
+        """The number of usable responses from replicas that are not behind."""
         self.metadata_only: dict[NodeNumber, None] = {}
         """The owners that sent only the metadata of their record."""
         self.merged = EMPTY
@@ -120,6 +125,47 @@ class ReadReplies:
             self._count_as_usable(node, reply, 1)
             if is_metadata_only(reply.record):
                 self.metadata_only[node] = None
+
+    def renew(self, node: NodeNumber, reply: ReplicaReadReply, after_us: int) -> None:
+        """Replace a replica's response with a later one, unless the later one does not count."""
+        if reply.status is Status.DONE:
+            self._forget(node)
+            self.add(node, reply, after_us)
+
+    def is_behind(self, node: NodeNumber) -> bool:
+        """Return whether a replica has responded that another node may hold hints for it."""
+        return node in self.answered and self.answered[node].is_behind
+
+    def is_usable_owner(self, node: NodeNumber) -> bool:
+        """Return whether a node is a replica whose response counts towards r."""
+        reply = self.answered.get(node)
+        return node in self._owners and reply is not None and reply.status is Status.DONE
+
+    def may_have_reaped_version(self) -> bool:
+        """Return whether `merged` has a version that no proven replica holds.
+
+        An old data directory or a hint can hold a version that was deleted and reaped long ago. A
+        proven replica reveals that only in its reply to a repair.
+        """
+        if len(self.answered) == self.usable_owners:
+            return False
+        held: set[Dot] = set()
+        for node in filter(self.is_usable_owner, self.answered):
+            with suppress(DamagedRecord):  # An absent or undecodable record confirms nothing.
+                held.update(each.dot for each in decode(self._key, self.record_of(node)).versions)
+        return any(each.dot not in held for each in self.merged.versions)
+
+    def forget_unproven(self) -> bool:
+        """Discard the responses of the replicas that do not count. Return whether there was one."""
+        unproven = [x for x in self.answered if x in self._holders and not self.is_usable_owner(x)]
+        for node in unproven:
+            self._forget(node)
+            self.failed[node] = Status.UNPROVEN.name.lower()
+        return bool(unproven)
+
+    def _forget(self, node: NodeNumber) -> None:
+        self._count_as_usable(node, self.answered.pop(node), -1)
+        self.metadata_only.pop(node, None)
 
     def discount(self, node: NodeNumber) -> None:
         """Stop counting a node's response towards r. Its record is still merged."""
@@ -174,7 +220,7 @@ class ReadReplies:
             in_full: Verify every response, even if all are equal.
         """
         records = [(node, reply.record) for node, reply in self.answered.items() if reply.record]
-        if self.usable > self.usable_owners:
+        if len(self.answered) > self.usable_owners:
             # Merge the owners' records before the fallback nodes' hints, because a hinted write
             # supersedes the owners' older versions.
             records.sort(key=lambda pair: pair[0] not in self._holders)
@@ -305,6 +351,7 @@ class ReadReplies:
         if node in self._owners:
             self.usable += step
             self.usable_owners += step
+            self.strong += 0 if reply.is_behind else step
         # A fallback node counts towards r. A replica that is only in the other preference list of a
         # moving partition does not, because the quorum must come from the list that reads use.
         elif node not in self._holders:

@@ -85,7 +85,8 @@ class StrictRead(ReadOp):
 
     def require(self, get: StrictGet, quorums: Sequence[Quorum]) -> None:
         """Set the read's request, and its quorums in addition to r, with the sources' last."""
-        self.get, self.quorums, self._may_add_fallbacks = get, quorums, False
+        self.get, self.quorums = get, quorums
+        self._is_sloppy = self._may_add_fallbacks = False
         self._fixed_time_ms = get.time_ms
         self._full: NodeNumber | None = None
         """The replica that has refused its repair for lack of space. The read can spare one."""

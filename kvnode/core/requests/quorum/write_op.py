@@ -9,6 +9,10 @@ A batch succeeds when w *slots* hold it durably. A slot is a replica together wi
 nodes that were asked in its place. The outcome is `uncertain` if the deadline passes, if w can no
 longer be met, or if only suspected nodes could meet it and they do not respond within a moment.
 
+The acknowledgement of a fallback node or an unproven replica is *weak*, and counts last: only once
+no healthy replica is left to wait for, or after `WEAK_WAIT_US`. A write is therefore on a strict
+quorum whenever one is possible.
+
 Invariants:
 - A slot counts once in each quorum (kvnode.core.ring.quorums).
 - An acknowledgement counts only while its node has held the key without interruption, and only
@@ -23,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from operator import attrgetter
 
+from kvnode.core.constants import WEAK_WAIT_US
 from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
@@ -34,7 +39,7 @@ from kvnode.core.messages.events import (
     ReplyReport,
 )
 from kvnode.core.replica.replica import AppliedWrite
-from kvnode.core.ring.quorums import Quorums, by_need, lacking, progress
+from kvnode.core.ring.quorums import Quorum, Quorums, by_need, lacking, progress
 from kvnode.core.versions.dvvset import Record
 
 _deadline_of = attrgetter("deadline_us")
@@ -45,8 +50,9 @@ class WriteOp:
     """A batch of writes that their coordinator has applied and is replicating."""
 
     __slots__ = (
-        "_failed", "_merges", "_merging_at", "_slot_of", "_suspects", "acked", "applied", "epoch",
-        "holders", "id", "late_until_us", "origin", "quorums", "returned", "started_us", "writes",
+        "_failed", "_merges", "_merging_at", "_slot_of", "_suspects", "acked", "applied",
+        "counts_weak", "epoch", "holders", "id", "late_until_us", "origin", "quorums", "returned",
+        "started_us", "weak", "writes",
     )  # fmt: skip
 
     def __init__(
@@ -74,6 +80,10 @@ class WriteOp:
         """The epoch of the topology that determined `holders`."""
         self.acked: dict[NodeNumber, int] = {}
         """The nodes that hold the writes durably, each with its response time in microseconds."""
+        self.weak: tuple[NodeNumber, ...] = ()
+        """The nodes that have sent a weak acknowledgement."""
+        self.counts_weak = False
+        """Whether the batch has stopped waiting for better acknowledgements than weak ones."""
         self.returned: tuple[Record, ...] = ()
         """The records that replicas returned with their acknowledgements, because the result of
         their merge differs from the record that was sent. Only a batch of one has any.
@@ -101,6 +111,12 @@ class WriteOp:
         deadline: Instant = min(map(_deadline_of, self.writes))
         return deadline
 
+    @property
+    def counts_weak_at(self) -> Instant:
+        """When weak acknowledgements count although a healthy replica has not responded."""
+        half_us = (self.deadline_us - self.started_us) // 2
+        return Instant(self.started_us + min(WEAK_WAIT_US, half_us))
+
     def split(self, count: int) -> WriteOp:
         """Remove the first `count` writes, and return them as a batch in the same state."""
         # Fallback nodes, failures, suspicions and merges are tracked only for batches of one, which
@@ -110,6 +126,7 @@ class WriteOp:
             self.origin, self.holders, self.quorums, started_us=self.started_us, epoch=self.epoch
         )
         head.id, head.acked = self.id, self.acked.copy()
+        head.weak, head.counts_weak = self.weak, self.counts_weak
         head.writes, self.writes = self.writes[:count], self.writes[count:]
         head.applied, self.applied = self.applied[:count], self.applied[count:]
         self.id += count
@@ -179,7 +196,9 @@ class WriteOp:
 
     # ---- events. Each returns True if the batch has now met its quorum. -------------------
 
-    def on_ack(self, node: NodeNumber, state: Record | None, now: Instant) -> bool:
+    def on_ack(
+        self, node: NodeNumber, state: Record | None, now: Instant, *, is_unproven: bool = False
+    ) -> bool:
         """Count a node's acknowledgement, and return whether the write quorum is now met.
 
         `state` is the node's merged record, if it differs from the record that was sent.
@@ -188,14 +207,16 @@ class WriteOp:
             return False
         self.acked[node] = now - self.started_us
         self._failed.pop(node, None)
+        if is_unproven or node in self._slot_of:
+            self.weak += (node,)
         if state is not None:
             self.returned += (state,)
-        return self._is_met()
+        return self.is_met()
 
     def on_merged(self) -> bool:
         """Record that the coordinator has durably merged a record that a replica returned."""
         self._merges = max(0, self._merges - 1)
-        return self._is_met()
+        return self.is_met()
 
     def follow(
         self, holders: Sequence[NodeNumber], quorums: Quorums, lasting: Collection[NodeNumber]
@@ -219,14 +240,35 @@ class WriteOp:
         counted = {*lasting, *self._slot_of}
         self.acked = {node: after for node, after in self.acked.items() if node in counted}
         self._failed, self._suspects = {}, {}
-        return self._is_met()
+        return self.is_met()
 
-    def _is_met(self) -> bool:
+    def is_met(self) -> bool:
+        """Return whether the acknowledgements that count complete every quorum."""
         slots: Collection[NodeNumber] = self.acked
         if self._merges or self._slot_of:
             merging = self._merging_at if self._merges else None
             slots = {self.slot_of(node) for node in slots if node != merging}
-        return not lacking(self.quorums, slots)
+        if lacking(self.quorums, slots):
+            return False
+        if not self.weak or self.counts_weak:
+            return True
+        return not any(self._is_expected(node) for x in self.weak_quorums() for node in x.nodes)
+
+    def weak_quorums(self) -> list[Quorum]:
+        """Return the quorums that need a weak acknowledgement. All replicas together never do."""
+        merging = self._merging_at if self._merges else None
+        acked = [node for node in self.acked if node != merging]
+        strong = [node for node in acked if node not in self.weak]
+        return [
+            each
+            for each in self.quorums
+            if each.count(strong) < each.needed and each.count(acked) < len(each.nodes)
+        ]
+
+    def _is_expected(self, node: NodeNumber) -> bool:
+        if self._merges and node == self._merging_at:
+            return node not in self._failed
+        return self.is_awaiting(node) and node not in self._suspects
 
     # ---- setbacks ------------------------------------------------------------------------
 

@@ -7,7 +7,8 @@ until it is full or its time is up.
 
 A replica that fails, is suspected or is still catching up is replaced by another. If a part cannot
 get r responses, the page ends before that part and returns the keys found so far. The next page
-then retries the part.
+then retries the part. A replica that is behind counts last
+(kvnode.core.requests.scan.hinted_range).
 
 Invariants:
 - Each page is answered exactly once, before its deadline.
@@ -43,6 +44,7 @@ from kvnode.core.keys import (
     is_cache_lock,
     is_entry,
     is_member,
+    partition_bounds,
 )
 from kvnode.core.messages.events import (
     ClientGet,
@@ -64,6 +66,7 @@ from kvnode.core.messages.scans import (
     ListedKey,
     ListResult,
     ScanDetail,
+    SliceRequest,
     SliceResponse,
 )
 from kvnode.core.replica.replica import Replica
@@ -73,6 +76,7 @@ from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records, needs_votes
 from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
+from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, Scope, are_met, read_quorums
 from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.context import sign_context, sign_vector
@@ -86,6 +90,7 @@ fail in the same way.
 _ENDS_AT = attrgetter("ends_at")
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _DROPPED = "the keyspace was dropped or flushed during the scan"
+_BEHIND = "is receiving its hints"
 _OLD = "runs an older version that does not support scans"
 
 
@@ -167,10 +172,16 @@ class ScanCoordinator:
         A node of an older release that does not support scans replies with another type of message.
         """
         page, part = self._parts.get(response.id, (None, None))
-        if page is None or part is None or not part.is_awaiting(node):
+        if page is None or part is None:
             return
-        if why := self._why_ignored(node, response, page.request):
+        if part.hinted and node in part.hinted.awaited:
+            part.hinted.add(node, response)
+        elif not part.is_awaiting(node):
+            return
+        elif why := self._why_ignored(node, response, page.request):
             part.failed[node] = why
+        elif response.is_behind and page.request.keyspace.sloppy and not part.hinted:
+            part.failed[node] = _BEHIND
         elif not part.accept(node, response):
             self._request_slice(page, part, node)
         self._advance_part(page, part)
@@ -279,8 +290,15 @@ class ScanCoordinator:
         """
         if part.id not in self._parts:
             return
+        if part.failed and self._needs_hints(part):
+            self._request_hints(page, part)
+        if part.hinted:
+            part.hinted.awaited = {*filter(self._coordinator.is_healthy, part.hinted.awaited)}
+            if part.hinted.awaited:
+                return
         if are_met(part.quorums, part.responses):
-            self._merge(page, part)
+            if not (part.hinted and self._request_all(page, part)):
+                self._merge(page, part)
         else:
             # The regions' quorums go first, because their responses also count in the overall one.
             for quorum in reversed(part.quorums):
@@ -346,9 +364,47 @@ class ScanCoordinator:
             self._request_slice(page, part, node)
         return True
 
+    def _needs_hints(self, part: PagePart) -> bool:
+        """Return whether a part's quorums depend on replicas that are behind."""
+        likely = [*part.responses, *self._expected(part)]
+        return _BEHIND in part.failed.values() and not are_met(part.quorums, likely)
+
+    def _request_hints(self, page: ScanPage, part: PagePart) -> None:
+        first = StorageKey(
+            partition_bounds(part.partition, self._replica.topology.partition_bits)[0]
+        )
+        fallbacks = [
+            node
+            for node in self._coordinator.fallbacks_of(first, part.owners, part.owners)
+            if self._replica.peer_levels.supports(node, FeatureLevel.WEAK_RESPONSES)
+        ]
+        del self._parts[part.id]
+        part.restart_with_hints(self._replica.request_ids.next(CLIENT_SCAN_TAG), fallbacks)
+        self._parts[part.id] = (page, part)
+        request = SliceRequest(
+            part.id, part.partition, part.span, limit=0, max_bytes=0,
+            with_records=False, is_only_replica=False, relays_hints=True,
+        )  # fmt: skip
+        for node in fallbacks:
+            self._send_request(node, request)
+
+    def _request_all(self, page: ScanPage, part: PagePart) -> bool:
+        """Ask the remaining healthy replicas, and return whether a response is outstanding."""
+        for node in (expected := self._expected(part)):
+            if node not in part.requests:
+                self._request_slice(page, part, node)
+        return bool(expected)
+
+    def _expected(self, part: PagePart) -> list[NodeNumber]:
+        """Return the healthy replicas that have neither responded nor failed."""
+        healthy = filter(self._coordinator.is_healthy, part.owners)
+        return [node for node in healthy if node not in part.responses and node not in part.failed]
+
     def _request_slice(self, page: ScanPage, part: PagePart, node: NodeNumber) -> None:
         unavailable = {*self._coordinator.suspects, *part.failed}
-        slice_request = page.request_for(part, node, unavailable=unavailable)
+        self._send_request(node, page.request_for(part, node, unavailable=unavailable))
+
+    def _send_request(self, node: NodeNumber, slice_request: SliceRequest) -> None:
         if node == self._replica.number:
             self._slices.on_request(node, slice_request, self._out)
         else:

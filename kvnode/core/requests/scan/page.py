@@ -42,6 +42,7 @@ from kvnode.core.messages.scans import (
     SliceRequest,
     SliceResponse,
 )
+from kvnode.core.requests.scan.hinted_range import HintedRange
 from kvnode.core.requests.scan.merging import digest_of, record_row
 from kvnode.core.ring.quorums import Quorum
 from kvproto.typed_keys import type_in
@@ -76,7 +77,7 @@ class PagePart:
     """The part of a page's range that lies within one partition."""
 
     __slots__ = (
-        "counted", "examined", "failed", "failure", "id", "owners", "partition", "place",
+        "counted", "examined", "failed", "failure", "hinted", "id", "owners", "partition", "place",
         "quorums", "records", "requests", "responses", "rows", "span",
     )  # fmt: skip
 
@@ -96,6 +97,8 @@ class PagePart:
         """The largest number of records that a replica has read for this part."""
         self.failed: dict[NodeNumber, str] = {}
         """The owners whose responses do not count, with the reason."""
+        self.hinted: HintedRange | None = None
+        """Set once the part has to count replicas that are behind."""
         self.rows: dict[StorageKey, ListedKey | None] | None = None
         """The keys found in this partition, in scan order, or None until r owners have responded. A
         key maps to None while its quorum read is outstanding.
@@ -135,14 +138,21 @@ class PagePart:
     @property
     def span_to_request(self) -> KeyRange:
         """The key range to request from further owners: the range that the first owner's response
-        covers.
+        covers, and whose hints have been passed on.
         """
-        place = next(iter(self.responses.values())).place if self.responses else b""
+        place = self.hinted.place if self.hinted else b""
+        if self.responses:
+            place = next(iter(self.responses.values())).place or place
         if not place:
             return self.span
         if self.span.is_reverse:
             return self.span._replace(start=place)
         return self.span._replace(end=place)
+
+    def restart_with_hints(self, request_id: int, fallbacks: Sequence[NodeNumber]) -> None:
+        """Discard the responses, and wait until these nodes have passed their hints on."""
+        self.id, self.hinted = request_id, HintedRange(self.span, fallbacks)
+        self.requests, self.responses, self.failed = {}, {}, {}
 
     def accept(self, node: NodeNumber, response: SliceResponse) -> bool:
         """Record an owner's response to a scan request.

@@ -40,6 +40,7 @@ from kvnode.core.messages.events import NodeNumber, Outbox, Status
 from kvnode.core.messages.scans import KeyRange, SliceRequest, SliceResponse, refuse_slice
 from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any, xor_of
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.scan.merging import digest_of
 from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
@@ -54,10 +55,10 @@ _TOKEN_BYTES = 8
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
-    __slots__ = ("_replica", "_runner", "_tasks")
+    __slots__ = ("_relay", "_replica", "_runner", "_tasks")
 
-    def __init__(self, replica: Replica, runner: Runner) -> None:
-        self._replica, self._runner = replica, runner
+    def __init__(self, replica: Replica, runner: Runner, relay: HintRelay) -> None:
+        self._replica, self._runner, self._relay = replica, runner, relay
         self._tasks: TaskGroup[object] = TaskGroup(runner)
 
     def on_request(self, peer: NodeNumber, request: SliceRequest, out: Outbox) -> None:
@@ -71,10 +72,11 @@ class SliceReader:
         start, end = max(first, span.start), min(span.end or last or b"", last or span.end)
         if (start, end, limit) != (span.start, span.end, request.limit):
             request = request._replace(span=span._replace(start=start, end=end), limit=limit)
-        self._tasks.start(object(), self._serve(peer, request))
+        serve = self._relay.relay_range if request.relays_hints else self._serve
+        self._tasks.start(object(), serve(peer, request))
 
     def _serve(self, peer: NodeNumber, request: SliceRequest) -> Steps[None]:
-        span = request.span
+        span, was_behind = request.span, self._replica.is_behind
         if self._is_confirmed_by_trees(request):
             response = refuse_slice(request, self._status(request))._replace(digest=request.xor)
             is_dirty = self._replica.has_dirty_in(span.start, span.end)
@@ -85,6 +87,8 @@ class SliceReader:
                 response = _digest_only(response)
             elif response.xor and response.examined < SLICE_TREE_CHECK:
                 response = response._replace(xor=0)
+        if was_behind or self._replica.is_behind:
+            response = response._replace(is_behind=True)
         self._runner.tick.out.send(peer, response, durable=is_dirty)
 
     def _is_confirmed_by_trees(self, request: SliceRequest) -> bool:
