@@ -90,6 +90,8 @@ _LINK_WAIT_S = 1.5
 """A starting node reports that it serves once it is linked with all peers, or when no further peer
 has come up for this many seconds.
 """
+_ADDRESS_WAIT_S = 10.0
+"""After this time a node serves at an address that it could not register, as without a majority."""
 _DRAIN_POLL_S = 0.01
 _JOIN_POLL_S = 0.5
 _FOLDER_POLL_S = 0.6
@@ -505,12 +507,22 @@ class Server:
             await asyncio.sleep(_DRAIN_POLL_S * (1 + (len(peers) - now_up) // 4))
         if self._gate is not None:
             self._gate.open()
+        await self._await_new_address(stop)
         if self._limits.memory_store_bytes:
             await self._refill(stop)
         self.readiness.why_rejoining = self.node.rejoin.poll()
         self.readiness.open()
         if why := self.identity.why_isolated:
             log.warning("not_ready why=%s", why)
+
+    async def _await_new_address(self, stop: asyncio.Event) -> None:
+        """Wait a while for the cluster to list this node's new address, which clients need."""
+        deadline = time.monotonic() + _ADDRESS_WAIT_S
+        while self.identity.addresses.is_unregistered(self.node.topology):
+            if stop.is_set() or time.monotonic() >= deadline:
+                return
+            self.readiness.begin("the node is registering its new address")
+            await asyncio.sleep(_DRAIN_POLL_S)
 
     async def _log_once_serving(self) -> None:
         """Wait until this node is a member, then log that it is ready, and which settings of

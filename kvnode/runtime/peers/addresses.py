@@ -51,6 +51,11 @@ class AddressBook:
         else:  # An earlier release moves only with `kvnode set`.
             self._latest.pop(hello.node, None)
 
+    def is_unregistered(self, topology: Topology) -> bool:
+        """Return whether this node has a new address that the topology does not list yet."""
+        member = topology.member(self._own_id)
+        return member is not None and self.own not in (self.previous, member.address)
+
     def candidates(self, node: str, listed: str) -> list[str]:
         """Return the addresses to try for a peer, given its address in the topology."""
         latest = self._latest.get(node, listed)

@@ -190,7 +190,7 @@ def _replica_and_fallback_both_count() -> Sequence[Place]:
         counted = [n for n in self.acked if not (self._merges and n == self._merging_at)]
         return len(counted) >= self.writes[0].w
 
-    return [(WriteOp, "_is_met", broken)]
+    return [(WriteOp, "is_met", broken)]
 
 
 @mutant("a gap is bridged while a replica is down", breaks="5-session-goes-on")

@@ -28,11 +28,11 @@ def test_mutant_patches_are_applied_and_then_reverted(name: str) -> None:
 
 
 def test_mutant_is_reverted_when_the_run_raises() -> None:
-    before = WriteOp._is_met
+    before = WriteOp.is_met
     with pytest.raises(KeyError), planted(MUTANTS["a replica and its fallback count as two"]):
-        assert WriteOp._is_met is not before
+        assert WriteOp.is_met is not before
         raise KeyError
-    assert WriteOp._is_met is before
+    assert WriteOp.is_met is before
 
 
 def test_a_function_is_replaced_wherever_it_was_imported() -> None:

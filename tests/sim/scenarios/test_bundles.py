@@ -59,8 +59,8 @@ def test_batched_reads_see_all_acknowledged_writes(number: int) -> None:
 def test_checker_detects_a_batch_acknowledged_by_fewer_than_w_replicas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    is_met = WriteOp._is_met
-    monkeypatch.setattr(WriteOp, "_is_met", lambda op: len(op.writes) > 1 or is_met(op))
+    is_met = WriteOp.is_met
+    monkeypatch.setattr(WriteOp, "is_met", lambda op: len(op.writes) > 1 or is_met(op))
     violation = run(generate(12)).violation
     assert violation is not None
     assert violation.invariant == "1-a-slot-counts-once"

@@ -101,6 +101,7 @@ def test_repair_with_id_zero_is_applied_without_a_reply() -> None:
 
 def test_read_of_an_unsynced_write_waits_for_the_wal_sync() -> None:
     host = single_node()
+    link(host, 2, 3)
     request = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
     dirty = host.turn(writes("b1"), request)
     assert [reply.id for reply in dirty.out.held_peers[3]] == [5]

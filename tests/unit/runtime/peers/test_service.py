@@ -605,7 +605,7 @@ async def test_no_frame_is_processed_after_end_streams() -> None:
     async with Site() as site:
         talk = await linked(site)
         await asked(talk, read(5))  # the hello is sent before the stream is registered
-        before = site.pump.events
+        before = site.pump.events + 1  # The loss of contact is an event itself.
         site.peers.end_streams()
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             await talk.send(requests(read(6)))

@@ -92,6 +92,9 @@ class Effects(ReadEffects):
     def others(self, op: ReadOp) -> Sequence[NodeNumber]:
         return self.second_row
 
+    def is_healthy(self, node: NodeNumber) -> bool:
+        return node not in self.suspects
+
     def is_suspect(self, node: NodeNumber) -> bool:
         return node in self.suspects
 
@@ -942,6 +945,7 @@ def test_fallbacks_are_queried_immediately_if_too_few_replicas_are_reachable() -
     read.receive(3, OLD)
     assert read.fx.is_open
     read.receive(4, OLD)
+    read.receive(5, OLD)
     assert read.fx.value == b"a1"
 
 
@@ -974,7 +978,7 @@ def test_fallbacks_cannot_confirm_that_a_key_is_absent() -> None:
 
 
 def test_result_that_needed_fallbacks_is_marked_in_its_confidence() -> None:
-    read = Reading(reachable=(3,), fallbacks=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4,))
     read.receive(3, OLD)
     read.receive(4, OLD)
     assert read.fx.decision.confidence is Confidence.STAND_INS
@@ -992,7 +996,7 @@ def test_result_from_r_replicas_is_not_marked_as_needing_fallbacks() -> None:
 
 
 def test_conflict_involving_a_fallback_keeps_provisional_confidence() -> None:
-    read = Reading(reachable=(3,), fallbacks=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4,))
     read.receive(3, RIVAL)
     read.receive(4, OLD)
     read.repair(3)
@@ -1001,7 +1005,7 @@ def test_conflict_involving_a_fallback_keeps_provisional_confidence() -> None:
 
 
 def test_replica_is_repaired_from_a_hint_but_the_fallback_is_never_repaired() -> None:
-    read = Reading(reachable=(3,), fallbacks=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4,))
     read.receive(3, OLD)
     read.receive(4, record(version("b1", ms=2)))
     assert read.fx.repaired == {3: NEW}
@@ -1174,13 +1178,16 @@ def test_strict_read_never_queries_a_fallback() -> None:
     assert read.fx.contacted == [1, 2, 3]
 
 
-def test_conflict_does_not_query_additional_fallbacks() -> None:
+def test_all_fallbacks_are_queried_before_one_of_them_counts() -> None:
     read = Reading(reachable=(2, 3), r=2, fallbacks=(4, 5))
+    read.fx.suspects = {2}
     read.fall_silent(2)
     assert read.fx.contacted == [2, 3, 4]
     read.receive(3, RIVAL)
     read.receive(4, OLD)
-    assert (read.op.phase, read.fx.contacted) == (Phase.VOTING, [2, 3, 4])
+    assert (read.op.phase, read.fx.contacted) == (Phase.WAITING, [2, 3, 4, 5])
+    read.receive(5, OLD)
+    assert read.op.phase is Phase.VOTING
 
 
 # --- one dot, several payloads ------------------------------------------------------------------
