@@ -86,7 +86,8 @@ def test_an_unproven_replica_does_not_replace_a_proven_one(is_coordinator):
 
 
 def test_a_fallback_node_passes_a_write_on_if_only_the_coordinator_is_cut_off():
-    cluster, a, b, c, _ = roles(4)
+    cluster = Cluster(4)
+    a, b, c = cluster.replicas(KEY)
     cluster.hold(is_handoff)
     cluster.disconnect(a, b, c)
     cluster.put(KEY, b"new", to=a)
@@ -174,13 +175,14 @@ def test_a_slow_repair_does_not_let_an_old_copy_return_a_reaped_value(is_lost):
 def test_a_scan_finds_the_keys_that_are_only_in_hints(monkeypatch, what, is_reverse):
     monkeypatch.setattr(hint_relay, "RANGE_HINTS", 3)
     keys = [encode_key("default", b"log", b"%02d" % each) for each in range(10)]
-    cluster = Cluster(5, jobs=[JobName.HANDOFF])
+    cluster = Cluster(5)
     a, b, c = cluster.replicas(keys[0])
     cluster.stop(b, c)
     for key in keys:
         cluster.put(key, b"v")
     come_back(cluster, b, c)
     cluster.stop(a)
+    assert not cluster[b].stored()
     keyspace = cluster.topology.keyspace("default")
     span = entries_of(keyspace, b"log", is_reverse=is_reverse)
     scan = ClientList(1, keyspace, span, what, 2, 100, cluster.now + 5 * SECOND_US)
