@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -241,3 +242,32 @@ def test_a_reader_may_only_make_a_dry_run(secured, tmp_path, monkeypatch):
     assert "would restore 1 " in run(secured, *restore, "reader", "--dry-run")
     assert "permission denied" in run(secured, *restore, "reader", status=1)
     assert "restored 1 " in run(secured, *restore, "owner")
+
+
+@pytest.mark.long
+def test_keys_return_and_stay_at_every_stage_of_the_removal_of_their_tombstones(tmp_path):
+    settings = "[limits]\nmax_skew_ms = 1000\ncleanup_grace_ms = 0\n"
+    prefixes = [f"{number}:" for number in range(6)]
+    keys = [f"key{number}" for number in range(1_200)]
+    with (
+        Cluster(3, links=False, settings=settings) as nodes,
+        nodes.client(timeout=60, session=False) as db,
+        redis_at(nodes) as node,
+    ):
+        db.put_many((key, b"old") for key in keys)
+        for prefix in prefixes:
+            write_kinds(node, prefix)
+        saved = [read_kinds(node, prefix) for prefix in prefixes]
+        run(nodes, "backup", tmp_path)
+        for at, prefix in enumerate(prefixes):
+            time.sleep(4)  # The tombstones must differ in age.
+            db.delete_many(keys[at::6])
+            node.delete(*[prefix + kind for kind in KINDS])
+        assert nodes.metric("n1", "reaped") > 0
+
+        assert "restored 1,260 " in run(nodes, "restore", tmp_path, "--missing")
+
+        time.sleep(10)  # The sweeps of the last deletes must leave the restored members.
+        db.wait_converged(timeout=60)
+        assert db.get_many(keys) == [b"old"] * len(keys)
+        assert [read_kinds(node, prefix) for prefix in prefixes] == saved

@@ -262,6 +262,7 @@ def test_typed_keys_agree_with_the_model_through_a_kill_an_export_and_a_restore(
         f"""
         CreateKeyspace(keyspace='red', settings={{'ttl': 3600, 'resolve': 'siblings'}})
         {adds}
+        PutMany(keyspace='red', count=100)
         ConcurrentAdds(keyspace='red', key='typed:set0', first=290, count=20)
         Kill(node='n1')
         ConcurrentRemovals(keyspace='red', key='typed:hash0', first=100, count=20)
@@ -284,6 +285,8 @@ def test_typed_keys_agree_with_the_model_through_a_kill_an_export_and_a_restore(
         TypedRemove(keyspace='red', key='typed:list0')
         TypedDelete(keyspace='red', key='typed:hash0')
         TypedDelete(keyspace='red', key='typed:zset0', expires=True)
+        DeleteMany(keyspace='red', count=60)
+        PutMany(keyspace='red', count=20, tag=7)
         RestoreMissing(keyspace='red', dry_run=True)
         RestoreMissing(keyspace='red')
         """

@@ -65,7 +65,8 @@ def test_idle_and_busy_clients_follow_the_replacement_of_all_nodes():
 
 
 @pytest.mark.parametrize("is_traded", [True, False], ids=["traded", "new"])
-def test_an_idle_client_follows_all_nodes_to_other_addresses(cluster, is_traded):
+@pytest.mark.parametrize("has_changed", [False, True], ids=["first epoch", "later epoch"])
+def test_an_idle_client_follows_all_nodes_to_other_addresses(cluster, is_traded, has_changed):
     nodes, base = cluster(), free_base(3)
     old = [*nodes.local.addresses]
     new = [*old[1:], old[0]] if is_traded else [f"127.0.0.1:{base + at}" for at in range(3)]
@@ -73,6 +74,9 @@ def test_an_idle_client_follows_all_nodes_to_other_addresses(cluster, is_traded)
     with kvclient.Client([old[0], new[0]], timeout=30) as db:
         with nodes.client() as writer:
             writer.put_many(DATA.items())
+            if has_changed:
+                writer.create_keyspace("other")
+                wait_for_topology(writer)
         assert [*addresses(db).values()] == old
         nodes.stop()
         file.write_text(re.sub("|".join(old), lambda found: moved[found[0]], file.read_text()))

@@ -188,11 +188,11 @@ class RestoreMissing(Step):
 
     def is_possible(self, layout):
         is_saved = self.keyspace in layout.backup and self.keyspace in layout.keyspaces
-        return (
-            is_saved
-            and not (layout.claim or layout.impaired)
-            and layout.is_available(self.keyspace)
+        # With more faults, the command may refuse to run because replicas cannot catch up.
+        may_miss = layout.impaired - set(layout.away) or (
+            is_saved and layout.impaired and layout.may_use_fallbacks(self.keyspace)
         )
+        return is_saved and not (layout.claim or may_miss) and layout.is_available(self.keyspace)
 
     def run(self, world):
         name, prefix, began = self.keyspace, self.prefix.encode(), time.time()
@@ -248,7 +248,7 @@ def restore_of_a_dropped_keyspace(rng, layout):
     """A keyspace comes back unchanged, despite damaged earlier backups and an interrupt.
 
     Values that are older than the keyspace's TTL keep no expiry, and a client that stays connected
-    does not add its earlier total to a counter again.
+    does not add its earlier total to a counter again. Keys that are deleted then return too.
     """
     if layout.claim or not layout.can_agree:
         return None
@@ -268,10 +268,12 @@ def restore_of_a_dropped_keyspace(rng, layout):
         Restore(keyspace=keyspace, into=keyspace),
         FinishCommand(interrupt="SIGINT", once_written=True),
         Increment(**counter),
+        DeleteMany(keyspace=keyspace, count=60),
+        RestoreMissing(keyspace=keyspace),
     ]
 
 
-@scenario()
+@scenario(per_round=2, is_interleaved=True)
 def restore_of_missing_keys(rng, layout):
     """Deletes some keys, and brings back all that have gone since the latest backup."""
     if not (saved := sorted(layout.backup.keys() & layout.keyspaces.keys())):
