@@ -748,8 +748,8 @@ def general_redis_differences() -> dict[str, str]:
         "[durability](../guarantees.md#durability). [Eviction](../use/caching.md) is optional.",
         "Consistency": "Commands use the keyspace's r and w, and have kvnode's "
         "[guarantees](../guarantees.md). A connection is not a session. It reads its own writes "
-        "because r + w > n by default, except those that "
-        "[a fallback node acknowledged](../guarantees.md#sloppy-stale-read).",
+        "because r + w > n by default, except in "
+        "[some outages of several nodes](../guarantees.md#sloppy-stale-read).",
         "Concurrent clients": "The commands on a key run [one at a time]"
         "(../redis/README.md#guarantees), except on a node that reaches no majority of the key's "
         "replicas, or in a keyspace "
