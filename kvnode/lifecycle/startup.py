@@ -250,7 +250,7 @@ def _mark_unproven(
     else:
         replica.proofs.load(mark)
     if engine.multi_get(Family.META, [UNCHECKED])[0] is not None:
-        replica.unchecked.update((Partition(each), b"") for each in range(node.topology.partitions))
+        node.background.rollback_check.begin()
     # Check the trees too, because damage can destroy records and leave their trees.
     if not are_trees_whole and (_has(engine, Family.RECORDS) or _has(engine, Family.TREES)):
         for each in range(node.topology.partitions):

@@ -329,7 +329,7 @@ class Pump:
         self.syncs += 1
         while self._unsynced and self._unsynced[0][0] <= position:
             # This starts no turn. The next turn reports it to the core as its first event.
-            self._synced_turn = self._unsynced.popleft()[1]
+            self._synced_turn = self._node.replica.durable_turn = self._unsynced.popleft()[1]
         while self._held and self._held[0][0] <= position:
             self._release(self._held.popleft()[2])
         self._held_since = self._held[0][1] if self._held else None

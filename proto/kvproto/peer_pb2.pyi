@@ -193,6 +193,8 @@ class PeerFrame(_message.Message):
     CALL_PIECES_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
     LATCHES_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    DURABLE_TURN_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     cluster: _builtins.bytes
@@ -203,6 +205,9 @@ class PeerFrame(_message.Message):
     identity: _builtins.bytes
     publications_delivered: _builtins.bool
     """The response to a batch, which allows the next one."""
+    incarnation: _builtins.int
+    """The sender's progress (kvnode.runtime.peers.rollbacks). Not sent before 0.6.0."""
+    durable_turn: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
         """Set in the first frame in each direction."""
@@ -290,10 +295,12 @@ class PeerFrame(_message.Message):
         call_pieces: _abc.Iterable[Global___CallPiece] | None = ...,
         notices: _abc.Iterable[_builtins.bytes] | None = ...,
         latches: Global___LatchBatch | None = ...,
+        incarnation: _builtins.int = ...,
+        durable_turn: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "latches", b"latches", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "call_pieces", b"call_pieces", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "latches", b"latches", "notices", b"notices", "publications", b"publications", "publications_delivered", b"publications_delivered", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "call_pieces", b"call_pieces", "cluster", b"cluster", "durable_turn", b"durable_turn", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "incarnation", b"incarnation", "latches", b"latches", "notices", b"notices", "publications", b"publications", "publications_delivered", b"publications_delivered", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -643,6 +650,8 @@ class Hello(_message.Message):
     RECEIVER_FIELD_NUMBER: _builtins.int
     RECEIVER_ADDRESS_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
+    PROGRESS_INCARNATION_FIELD_NUMBER: _builtins.int
+    PROGRESS_TURN_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     incarnation: _builtins.int
     start_number: _builtins.int
@@ -677,6 +686,9 @@ class Hello(_message.Message):
     """The receiver's address in the sender's topology."""
     address: _builtins.str
     """The sender's address in its own cluster.toml."""
+    progress_incarnation: _builtins.int
+    """The highest `durable_turn` that the sender has seen from the receiver's last incarnation that sent one."""
+    progress_turn: _builtins.int
     @_builtins.property
     def agreed_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """As in Heartbeat."""
@@ -715,10 +727,12 @@ class Hello(_message.Message):
         receiver: _builtins.str = ...,
         receiver_address: _builtins.str = ...,
         address: _builtins.str = ...,
+        progress_incarnation: _builtins.int = ...,
+        progress_turn: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "earlier", b"earlier", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_earlier", b"known_earlier", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "receiver", b"receiver", "receiver_address", b"receiver_address", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_ms", b"agreed_ms", "claimed_ms", b"claimed_ms", "counts", b"counts", "earlier", b"earlier", "feature_level", b"feature_level", "final", b"final", "in_memory", b"in_memory", "incarnation", b"incarnation", "known_earlier", b"known_earlier", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "progress_incarnation", b"progress_incarnation", "progress_turn", b"progress_turn", "reason", b"reason", "receiver", b"receiver", "receiver_address", b"receiver_address", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ unresolved (open) conflicts. A record that is written but not yet synced to disk
 Invariants:
 - A record that cannot be read, or fails its checksums, is never treated as absent. It is reported
   for repair (kvnode.core.jobs.integrity.damaged).
-- A CRDT record that damage may have rolled back is unreadable too, until it has been checked
+- A CRDT record that may have been rolled back is unreadable too, until it has been checked
   (kvnode.core.jobs.integrity.rollback).
 - Records, indexes, hash trees, the journal and the node clock change in one batch.
 - Every change is reported to the `observers` (kvnode.core.replica.observers).
@@ -20,6 +20,7 @@ Invariants:
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Container, Iterable, Mapping, Set
 
 from kvnode.core.base.batch import Family, WriteBatch
@@ -56,7 +57,10 @@ from kvnode.core.versions.record import (
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import is_open
 
-_RECORDS = Family.RECORDS  # Looked up once, because access to enum members is slow.
+PROGRESS = b"progress"
+"""The key in Family.META of the incarnation and the turn that wrote the latest batch."""
+PROGRESS_FORMAT = struct.Struct("<QQ")
+_RECORDS, _META = Family.RECORDS, Family.META  # Access to enum members is slow.
 _PARTITIONED = (Family.RECORDS, Family.CONFLICTS, Family.TOMBSTONES)
 """The column families in which a partition is one range of keys."""
 
@@ -93,12 +97,14 @@ class RecordStore:
         "conflicts",
         "damaged",
         "disputed",
+        "durable_turn",
         "journal",
         "live_bytes",
         "marks",
         "node_clock",
         "observers",
         "precomputed",
+        "progress_id",
         "proofs",
         "request_ids",
         "synced_turn",
@@ -134,6 +140,10 @@ class RecordStore:
         self.turn = 0
         self.synced_turn = 0
         """The last turn whose batch is known to be durable."""
+        self.durable_turn = 0
+        """Like `synced_turn`, but the runtime sets it between turns, and announces it to peers."""
+        self.progress_id = 0
+        """The incarnation to store under `PROGRESS`, or 0 if the store does not outlive it."""
         self.wall_ms = 0
         """The wall-clock time of this iteration of the main loop, in ms since 1970."""
         self.batch = WriteBatch()
@@ -146,7 +156,7 @@ class RecordStore:
         version, but with different contents. This indicates corruption on one of the two nodes.
         """
         self.unchecked: dict[Partition, bytes] = {}
-        """For each partition that damage may have rolled back, the key from which its CRDT records
+        """For each partition that may have been rolled back, the key from which its CRDT records
         have not been checked yet (kvnode.core.jobs.integrity.rollback).
         """
         self._records: dict[StorageKey, bytes | None] = {}
@@ -227,8 +237,12 @@ class RecordStore:
 
     def end(self) -> WriteBatch:
         """End this iteration of the main loop, and return the write batch with all its changes."""
-        self.save(self.batch)
-        return self.batch
+        batch = self.batch
+        self.save(batch)
+        if self.progress_id and (batch.changes or batch.ranges):
+            progress = PROGRESS_FORMAT.pack(self.progress_id, self.turn)
+            batch.changes.append((_META, PROGRESS, progress))
+        return batch
 
     def save(self, batch: WriteBatch) -> None:
         """Add to a write batch the changes to the node clock, the hash trees, the Paxos state,

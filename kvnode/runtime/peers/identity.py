@@ -1,19 +1,11 @@
 """A node's identity in its cluster: its incarnation, its topology, and its hello to peers.
 
 Each run of a node is an *incarnation*. Its start number increases with every start, and every peer
-remembers it. This detects a store that has lost writes:
+remembers it. A store that has lost writes becomes unproven in two cases:
 
-- If a peer knows an incarnation of this node that the store does not, the data directory was
-  restored or wiped, or a copy ran in its place. The node becomes unproven. Start numbers alone
-  could not show this, because an old directory that is started often enough in isolation gets the
-  higher number.
-- If an empty store receives a topology in which its node already votes, the node also becomes
-  unproven, because no remaining peer may know its earlier incarnation.
-
-One rollback can erase several incarnations, and peers can report them at different times. A peer
-therefore reports an incarnation together with those that preceded it. The new store id *covers* all
-of them, so a later report of one does not replace that id, which would expire feed cursors. Start
-numbers could not decide this, because an old directory uses them again.
+- A peer's hello reveals the loss (kvnode.runtime.peers.rollbacks).
+- An empty store receives a topology in which its node already votes. No remaining peer may know its
+  earlier incarnation.
 
 If a peer reports that another incarnation holds this identity (kvnode.runtime.peers.incarnations),
 the node restores its previous start number and exits. A copy that is started repeatedly therefore
@@ -41,7 +33,7 @@ import asyncio
 import logging
 import struct
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
@@ -74,6 +66,7 @@ from kvnode.runtime.peers.codec import FORMAT, BadFrame
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
 from kvnode.runtime.peers.membership import Later, Membership, RestartRequired
 from kvnode.runtime.peers.remembered_levels import LEVELS, decode_levels, encode_levels
+from kvnode.runtime.peers.rollbacks import COVERED, EARLIER_MAX, PeerProgress, RollbackDetector
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, digest_of_owners, encode_topology
 from kvnode.storage.port import (
@@ -90,17 +83,7 @@ from kvproto import kv_pb2, peer_pb2
 
 log = logging.getLogger(__name__)
 
-_INCARNATIONS_MAX = 64
-"""How many ids of its own recent runs (incarnations) a node stores.
-
-If a peer was away for more restarts than this, the node wrongly assumes that it has lost writes,
-and needlessly catches up with the other replicas.
-"""
-_EARLIER_MAX = 16
-"""How many of the incarnations that preceded its current one a node announces to its peers."""
 _NUMBER = struct.Struct("<Q")
-_COVERED = b"covered-incarnations"
-"""The key in Family.META of the lost incarnations that preceded a change of the store id."""
 _OWN_START = b"start"
 _PEER_START = b"peer-start/"
 TOPOLOGY = b"topology"
@@ -222,14 +205,8 @@ class NodeIdentity:
         self.claimed_ms = self._wall_ms()
         self._is_restored = is_restored
         self.start_number = 0
-        self._incarnations: tuple[int, ...] = (incarnation,)
-        """The ids of this node's recent runs (incarnations), newest first.
-
-        For each of them, the store either has the writes or has already recorded that it may lack
-        them.
-        """
-        self._covered: tuple[int, ...] = ()
-        """Incarnations that preceded a lost one, for which the store has taken a new id."""
+        self._rollbacks = RollbackDetector(node, incarnation)
+        self.peer_progress = PeerProgress(engine)
         self._peers: dict[str, Incarnation] = {}
         self._earlier: dict[str, tuple[int, ...]] = {}
         """The incarnations that preceded each one in `_peers`, if it has sent a hello to this run.
@@ -257,8 +234,8 @@ class NodeIdentity:
         This must happen before the node coordinates any write.
         """
         batch = WriteBatch()
-        found, levels, in_memory, covered, address = self._engine.multi_get(
-            Family.META, [_OWN_START, LEVELS, _IN_MEMORY, _COVERED, _ADDRESS]
+        found, levels, in_memory, address = self._engine.multi_get(
+            Family.META, [_OWN_START, LEVELS, _IN_MEMORY, _ADDRESS]
         )
         if isinstance(found, ReadFailure):
             raise StorageDamaged(
@@ -272,12 +249,11 @@ class NodeIdentity:
             self._load_levels(levels)
         if isinstance(in_memory, bytes):
             self._set_in_memory(frozenset(each for (each,) in _NUMBER.iter_unpack(in_memory)))
-        if isinstance(covered, bytes):
-            self._covered = tuple(each for (each,) in _NUMBER.iter_unpack(covered))
         if isinstance(address, bytes):
             self.addresses.previous = address.decode()
         self.start_number = previous + 1
-        self._incarnations = (self.incarnation, *incarnations)[:_INCARNATIONS_MAX]
+        self._rollbacks.start(self._engine, incarnations, batch)
+        self.peer_progress.load()
         batch.put(Family.META, _OWN_START, self._packed_start())
         self._engine.write(batch)
         self._engine.flush()
@@ -315,6 +291,7 @@ class NodeIdentity:
     def hello(self, to: str) -> peer_pb2.Hello:
         """Return the handshake message (hello) that this node sends to the peer `to`."""
         known, receiver = self.known_incarnation(to), self.topology.member(to)
+        progress = self.peer_progress.latest(to)
         return new_hello(
             node=self.id,
             address=self.addresses.own,
@@ -324,7 +301,9 @@ class NodeIdentity:
             start_number=self.start_number,
             known_start=known.start,
             known_incarnation=known.incarnation,
-            earlier=self._incarnations[1 : 1 + _EARLIER_MAX],
+            progress_incarnation=progress.incarnation,
+            progress_turn=progress.turn,
+            earlier=self._rollbacks.incarnations[1 : 1 + EARLIER_MAX],
             known_earlier=self._earlier.get(to, ()),
             wall_ms=self._wall_ms(),
             place=self.place,
@@ -464,17 +443,18 @@ class NodeIdentity:
             self._peers[hello.node] = claim
             batch.put(Family.META, _PEER_START + hello.node.encode(), claim.pack())
         if claim.incarnation == self.known_incarnation(hello.node).incarnation:
-            self._earlier[hello.node] = tuple(hello.earlier[:_EARLIER_MAX])
+            self._earlier[hello.node] = tuple(hello.earlier[:EARLIER_MAX])
+        self.peer_progress.track(hello.node, hello.incarnation)
         self._remember_level(hello, batch)
         self._remember_store(hello, batch)
         if batch:
             self._write(batch)
-        if hello.known_incarnation not in (0, *self._incarnations):
-            self._on_unknown_incarnation(hello)
-        elif hello.known_incarnation == self.incarnation and hello.known_start > self.start_number:
+        if hello.known_incarnation == self.incarnation and hello.known_start > self.start_number:
             # The peer has accepted this run in place of a later one, but its response was lost.
             self.start_number = hello.known_start
-            self._on_unknown_incarnation(hello)
+            self._on_rollback(hello)
+        elif self._rollbacks.is_revealed_by(hello):
+            self._on_rollback(hello)
         self._confirm_journal()
         # Raise our start count above the peer's record only after the peer has accepted this node.
         # Until then, another copy of this node may be running, which we must not displace.
@@ -514,6 +494,8 @@ class NodeIdentity:
         frame = peer_pb2.PeerFrame()  # Assigning fields is faster than passing them.
         frame.format, frame.cluster = FORMAT, topology.cluster_id
         frame.epoch, frame.hlc = topology.epoch, hlc
+        if self._replica.durable_turn > self._rollbacks.detected_turn:
+            frame.incarnation, frame.durable_turn = self.incarnation, self._replica.durable_turn
         if with_topology and not topology.is_planned:
             frame.topology.CopyFrom(encode_topology(topology))
         return frame
@@ -540,12 +522,8 @@ class NodeIdentity:
             self._set_in_memory(in_memory)
             batch.put(Family.META, _IN_MEMORY, b"".join(map(_NUMBER.pack, sorted(in_memory))))
 
-    def _on_unknown_incarnation(self, hello: peer_pb2.Hello) -> None:
-        """Mark the store as possibly missing writes (unproven).
-
-        A peer remembers a run of this node that the store does not, so the store is an older copy
-        or was wiped. The store also takes a new id, unless its id already covers that run.
-        """
+    def _on_rollback(self, hello: peer_pb2.Hello) -> None:
+        """Record that a peer has revealed the store to be an older copy, or wiped."""
         log.error(
             "store_is_older peer=%s knows_start=%d own_start=%d: this node's reads do not "
             "count towards quorums until anti-entropy has repaired its partitions",
@@ -554,31 +532,15 @@ class NodeIdentity:
             self.start_number,
         )
         batch = WriteBatch()
-        # This batch marks the whole store as unproven. The main loop's next write records the
-        # individual partitions.
-        self._replica.mark_unproven(self._replica.proofs.owned())
-        if hello.known_incarnation not in self._covered:
-            self._node.reset_store_id(self.incarnation, batch)
-            self._cover(hello.known_earlier[:_EARLIER_MAX], batch)
-        self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
-            :_INCARNATIONS_MAX
-        ]
-        mark_all_unproven(batch)
+        self._rollbacks.on_rollback(hello, batch)
         self._write_start(batch)
-
-    def _cover(self, earlier: Sequence[int], batch: WriteBatch) -> None:
-        """Record the incarnations that preceded a lost one, in the batch with the new store id."""
-        known = {*self._incarnations, *self._covered}
-        if lost := [each for each in earlier if each not in known]:
-            self._covered = (*lost, *self._covered)[:_INCARNATIONS_MAX]
-            batch.put(Family.META, _COVERED, b"".join(map(_NUMBER.pack, self._covered)))
 
     def _write_start(self, batch: WriteBatch) -> None:
         batch.put(Family.META, _OWN_START, self._packed_start())
         self._write(batch)
 
     def _packed_start(self) -> bytes:
-        return b"".join(map(_NUMBER.pack, (self.start_number, *self._incarnations)))
+        return b"".join(map(_NUMBER.pack, (self.start_number, *self._rollbacks.incarnations)))
 
     def _write(self, batch: WriteBatch) -> None:
         """Write a batch after any queued ones, retrying while the store is stalled or full.
@@ -657,13 +619,17 @@ class NodeIdentity:
             self._membership.begin(self._later)
 
     def take(self, frame: peer_pb2.PeerFrame) -> None:
-        """Process the hybrid clock and the topology that a frame carries.
+        """Process the hybrid clock, the progress and the topology that a frame carries.
 
         Raises:
             BadFrame: The topology is invalid for this cluster.
             TopologyNotDurable: This node cannot use the frame's topology yet.
         """
         self.observe(frame.hlc)
+        turns, sender = self.peer_progress.turns, frame.incarnation
+        # The sender of a hello may not have received the report about its previous run yet.
+        if sender in turns and frame.durable_turn > turns[sender] and "hello" not in frame:
+            turns[sender] = frame.durable_turn
         is_refused = False
         if "topology" in frame and frame.topology.epoch > self._newest_epoch:
             try:
@@ -925,7 +891,7 @@ class NodeIdentity:
 
 def is_identity_key(key: bytes) -> bool:
     """Return whether a key of Family.META holds a part of a `NodeIdentity`."""
-    is_fixed = key in (_OWN_START, TOPOLOGY, LEVELS, _IN_MEMORY, _COVERED, _ADDRESS)
+    is_fixed = key in (_OWN_START, TOPOLOGY, LEVELS, _IN_MEMORY, COVERED, _ADDRESS)
     return is_fixed or key.startswith(_PEER_START)
 
 

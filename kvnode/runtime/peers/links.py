@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Protocol
 
 from kvnode.core.membership.liveness.detector import FailureDetector, PeerStateChange
@@ -44,6 +45,7 @@ from kvnode.runtime.peers.link import REQUESTS, Peer
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.peers.relocation import Relocator
 from kvnode.runtime.pump import Pump
+from kvnode.storage.port import StorageError
 from kvproto import peer_pb2
 
 log = logging.getLogger(__name__)
@@ -252,6 +254,8 @@ class Links:
     def stop(self) -> None:
         """End all links permanently."""
         self._is_stopped = True
+        with suppress(StorageError):  # The node may be stopping because its store has failed.
+            self._identity.peer_progress.save(self._clock.now_us())
         self._poll_timer.cancel()
         for number in list(self.peers):
             self._drop(number, "this node is stopping")
@@ -272,6 +276,8 @@ class Links:
             if self._identity.skews.wrong != self._wrong_clocks:
                 self._log_clocks()
             self._relocator.poll()
+            if now >= self._identity.peer_progress.save_at:
+                self._identity.peer_progress.save(now)
             self._on_poll()
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)

@@ -578,13 +578,13 @@ def _looks_are_tried_at_once_again() -> list[Place]:
 
 
 def _start_numbers_tell_all() -> list[Place]:
-    admit = NodeIdentity._on_unknown_incarnation
+    admit = NodeIdentity._on_rollback
 
     def before(self: NodeIdentity, hello: peer_pb2.Hello) -> None:
         if hello.known_start >= self.start_number:
             admit(self, hello)
 
-    return [(NodeIdentity, "_on_unknown_incarnation", before)]
+    return [(NodeIdentity, "_on_rollback", before)]
 
 
 def _a_node_forgets_its_own_writes() -> list[Place]:

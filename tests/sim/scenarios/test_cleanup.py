@@ -10,13 +10,14 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.versions.types.counter import CounterState
-from tests.sim.bugs.histories.cleanup import replica_starts_from_a_copy_made_before_the_delete
+from tests.sim.bugs.planted import planted
+from tests.sim.bugs.registry import MUTANTS
 from tests.sim.checks.cleanup_checks import describe
 from tests.sim.checks.excuses import Excuse
 from tests.sim.checks.history import NOT_APPLIED
 from tests.sim.checks.story import Broken
 from tests.sim.run import run
-from tests.sim.scenarios.counter_stage import ITEM, staging
+from tests.sim.scenarios.counter_stage import ITEM, CounterStage, staging
 from tests.sim.workloads.cleanup_workloads import CleanupWorkloads
 from tests.sim.workloads.generate import CLEANUP_SEEDS, generate
 from tests.sim.world.client import Client
@@ -76,8 +77,18 @@ def test_number_is_described_by_the_positions_of_its_increments():
 
 
 @pytest.mark.slow
-def test_old_copy_brings_increments_back_if_the_key_was_used_again():
-    with staging():
-        stage = replica_starts_from_a_copy_made_before_the_delete(is_used_again=True)
+def test_old_copy_brings_increments_back_if_no_peer_notices_it():
+    with staging(), planted(MUTANTS["peers remember only starts"]):
+        stage = CounterStage()
+        a, _, c = stage.nodes
+        host = stage.world.hosts[c]
+        stage.call(stage.client(a), "count")
+        image = host.disk.image()
+        stage.call(stage.client(a), "count_delete")
+        stage.until_reaped()
+        stage.call(stage.client(a), "count")
+        host.kill()
+        host.restore(image)
+        host.start()
         stage.check()
         assert stage.world.watch.excuses.used[Excuse.COUNTER_ROLLBACK]

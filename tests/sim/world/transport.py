@@ -566,6 +566,8 @@ class Transport:
                 stream is not None
                 and stream.has_echoed
                 and peer.news is None
+                and self._is_progress_known_to(stream.accepted_by)
+                and stream.accepted_by._is_progress_known_to(self)
                 and not stream.accepted_by.host.is_paused
                 and (delay_us := stream.way.round_trip_us())
             ):
@@ -576,6 +578,11 @@ class Transport:
         if together:
             self._world.after(latest_us, self._round_trips, together, self._wire.header())
         return others
+
+    def _is_progress_known_to(self, other: Transport) -> bool:
+        """Return whether a peer has this node's durable turn, which only encoded frames carry."""
+        known = other._identity.peer_progress.turns.get(self.incarnation)
+        return known == self._identity._replica.durable_turn
 
     def _round_trips(self, beats: list[tuple[Peer, Stream, int]], header: Header) -> None:
         """Complete heartbeat round trips over fault-free links, without encoding them."""

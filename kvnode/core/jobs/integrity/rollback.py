@@ -1,19 +1,19 @@
-"""Checks the CRDT records of a damaged store, which may have been rolled back.
+"""Checks the CRDT records of a store that may have been rolled back.
 
-A store that loses the end of its log, or an SST file, shows older records in place of the lost
-ones. An old ordinary value does no harm, because any replica whose node clock has seen the value
+An old copy of a store shows older records, and so does a store that has lost the end of its log or
+an SST file. An old ordinary value does no harm, because any replica whose node clock has seen it
 supersedes it. The state of a CRDT, such as a counter or the header of a typed key, is merged
 instead. If the key has since been deleted, purged and written again, that merge would bring the
 deleted state back, and nothing in the two records would show it.
 
-A node that starts on a damaged store therefore treats its CRDT records as *unchecked*: it neither
+A node that learns of a rollback therefore treats its CRDT records as *unchecked*: it neither
 serves nor changes them, and does not compare their partitions. This service scans the store, and
 reads each such key from the other replicas that are reachable:
 
 - If a replica's node clock has seen every version of the record, that replica has merged or purged
   them all. Its record replaces the local one.
 - So does a record to which the local one would add nothing. This needs no node clock, so two
-  damaged replicas can finish their checks while the third is down.
+  such replicas can finish their checks while the third is down.
 - Otherwise the record is kept, because a key is purged only after every replica has seen it. That
   takes the response of one proven replica, or else of all other replicas.
 
@@ -44,7 +44,7 @@ from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode, has_typed_version, verify
 
 UNCHECKED = b"unchecked"
-"""The key in Family.META that exists from a start on a damaged store until the check has ended."""
+"""The key in Family.META that exists from the detection of a rollback until the check has ended."""
 
 
 def _replacement(key: StorageKey, data: bytes, replies: Responses) -> Record | None:
@@ -89,6 +89,12 @@ class RollbackCheck(Service):
         self._is_healthy = is_healthy
         self._retry_at: dict[Partition, int] = {}
         """When to continue with each partition whose last batch could not be checked."""
+
+    def begin(self) -> None:
+        """Treat all CRDT records as unchecked. The caller must store the mark `UNCHECKED`."""
+        partitions = map(Partition, range(self._replica.topology.partitions))
+        self._replica.unchecked.update(dict.fromkeys(partitions, b""))
+        self.runner.wake()
 
     def on_up(self, peer: NodeNumber) -> None:
         """Retry the blocked partitions at once, because they may have waited for this peer."""

@@ -201,23 +201,43 @@ def hint_carries_a_state_from_before_the_delete():
 
 
 @finds("old copy")
-def replica_starts_from_a_copy_made_before_the_delete(*, is_used_again=False):
+def state_from_before_the_delete_arrives_after_the_reaping():
+    stage = CounterStage()
+    a, _, c = stage.nodes
+    stage.call(stage.client(a), "count")
+    old = encode(NAME, stage.record(c))
+    stage.call(stage.client(a), "count_delete")
+    stage.until_reaped()
+    stage.repair(c, a, old)
+    return stage
+
+
+def _counter_is_used_again_before_a_rollback(*, restarts):
     stage = CounterStage()
     a, _, c = stage.nodes
     host = stage.world.hosts[c]
     stage.call(stage.client(a), "count")
     image = host.disk.image()
-    host.kill()
-    host.start()
-    stage.run(1)
+    if restarts:
+        stage.restart(c)
     stage.call(stage.client(a), "count_delete")
     stage.until_reaped()
-    if is_used_again:
-        stage.call(stage.client(a), "count")
+    stage.call(stage.client(a), "count")
     host.kill()
-    host.restore(image)
+    host.disk.restore(image)  # Unlike `host.restore`, this grants no excuse.
+    host.losses.on_store_lost()
     host.start()
     return stage
+
+
+@finds("an old copy is not checked")
+def replica_starts_from_a_copy_of_an_earlier_run():
+    return _counter_is_used_again_before_a_rollback(restarts=True)
+
+
+@finds("peers remember only starts")
+def replica_starts_from_a_snapshot_of_its_last_run():
+    return _counter_is_used_again_before_a_rollback(restarts=False)
 
 
 @finds()
