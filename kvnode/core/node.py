@@ -178,7 +178,9 @@ class Node:
             self.replica, self.proposer.awaits_peers, self.proposer.awaiting_recovery
         )
         self.acceptor = KeyAcceptor(self.replica, eligibility)
-        switch = ConditionalWritesSwitch(lambda: self.topology, self.peer_levels, self.propose)
+        switch = ConditionalWritesSwitch(
+            lambda: self.topology, self.peer_levels, self.propose, self.proposer.why_undecidable
+        )
         self.coordinator = Coordinator(
             self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id,
             acceptor=self.acceptor, enable_conditional=switch.enable,

@@ -8,11 +8,11 @@ can still be downgraded.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome
 from kvnode.core.messages.events import Instant
-from kvnode.core.ring.changes import EnableConditionalWrites
+from kvnode.core.ring.changes import Change, EnableConditionalWrites
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
 from kvproto.formatting import listed
@@ -25,14 +25,16 @@ _TIMEOUT_US = 5_000_000
 class ConditionalWritesSwitch:
     """Proposes the topology change that enables conditional writes."""
 
-    __slots__ = ("_is_pending", "_peer_levels", "_submit", "_topology")
+    __slots__ = ("_is_pending", "_peer_levels", "_submit", "_topology", "_why_undecidable")
 
     def __init__(
         self,
         topology: Callable[[], Topology],
         peer_levels: PeerLevels,
         submit: Callable[[Proposal], None],
+        why_undecidable: Callable[[Sequence[Change]], str],
     ) -> None:
+        self._why_undecidable = why_undecidable
         self._topology = topology
         self._peer_levels = peer_levels
         self._submit = submit
@@ -47,6 +49,8 @@ class ConditionalWritesSwitch:
                 f"version 0.3.0 or later, and {listed(unknown)} could not be asked: try again "
                 "when all nodes are running"
             )
+        if why := self._why_undecidable((EnableConditionalWrites(),)):
+            return f"this node cannot enable conditional calls: {why}"  # Another node may.
         if not self._is_pending:
             self._is_pending = True
             ends_at = Instant(now + _TIMEOUT_US)

@@ -551,7 +551,8 @@ class Proposer:
         if self._topology.made:
             # A change has been made before, which proves that all members support changes.
             return ""
-        unable = self._unconfirmed(member for member in self._voters if member.id not in lost)
+        needed = (member for member in self._voters if member.id not in lost)
+        unable = self._peer_levels.unconfirmed(FeatureLevel.TOPOLOGY_CHANGES, needed)
         if not unable:
             return ""
         return (
