@@ -1639,6 +1639,7 @@ class Puts(_message.Message):
     COLLECTION_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1685,6 +1686,12 @@ class Puts(_message.Message):
     def consistency(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """local | global | each. Empty means the keyspace's level."""
 
+    @_builtins.property
+    def clock_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a write with a TTL: the time at sending, on the clock from which the client has computed the expiry. If the
+        node's time differs, it corrects the expiry. 0 keeps the expiry. Nodes before 0.6.0 ignore this column.
+        """
+
     def __init__(
         self,
         *,
@@ -1702,10 +1709,11 @@ class Puts(_message.Message):
         collection: _abc.Iterable[_builtins.bytes] | None = ...,
         generation: _abc.Iterable[_builtins.int] | None = ...,
         consistency: _abc.Iterable[_builtins.str] | None = ...,
+        clock_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "consistency", b"consistency", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "generation", b"generation", "id", b"id", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "collection", b"collection", "consistency", b"consistency", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "generation", b"generation", "id", b"id", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable
 from kvclient.bounds import BOUNDS, Bounds
 from kvproto.timestamps import LOGICAL_BITS
 
+_STEP_MS = 1_000
 _A_SECOND = 1000 << LOGICAL_BITS
 
 
@@ -117,6 +118,8 @@ class HybridClock:
             self._offsets, self._until = {}, at_ms + self._fresh_ms
         ahead_ms = wall_ms - at_ms
         known_ms = self._offsets.get(node, ahead_ms - 1)
+        if ahead_ms - self._ahead_ms > _STEP_MS and self._has_stepped(node, ahead_ms):
+            self._offsets, self._before = {}, {}
         # Also accept an offset that is much smaller than the known one: network delay cannot
         # explain it, so the node's clock was set back.
         if ahead_ms > known_ms or known_ms - ahead_ms > self._max_skew_ms:
@@ -127,6 +130,14 @@ class HybridClock:
             self._last = 0  # The last timestamp is too far ahead, so it came from a wrong clock.
         if self._last < hlc <= latest:
             self._last = hlc
+
+    def _has_stepped(self, node: int, ahead_ms: int) -> bool:
+        """Return whether a node's time has stepped forward, as after a pause of this machine.
+
+        The other nodes' earlier times are then outdated too, and must not outvote this one.
+        """
+        known_ms = self._offsets.get(node, self._before.get(node))
+        return known_ms is not None and ahead_ms - known_ms > _STEP_MS
 
     def forget(self, node: int, now: float) -> None:
         """Discard the times that a node reported before it found that its clock is wrong."""

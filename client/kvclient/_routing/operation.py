@@ -78,6 +78,7 @@ class Operation:
         "attempts",
         "began",
         "by",
+        "clock_offset_ms",
         "confidence",
         "connection",
         "consistency",
@@ -187,6 +188,8 @@ class Operation:
         """
         self.detail: Any = None
         self.is_weak = False
+        self.clock_offset_ms = 0
+        """For a TTL, the nodes' estimated time minus the event loop's when the expiry was set."""
 
     def restart_write(self, write_id: bytes, timestamp: int) -> None:
         """Turn this into a new write of the same value, with the previous response's context."""

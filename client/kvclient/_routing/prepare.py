@@ -136,4 +136,6 @@ class OperationPreparer:
         if isinstance(operation.ttl_ms, ExpiresAt):
             operation.expires_ms = requested_expiry(operation.ttl_ms.expires_ms)
         elif ttl_ms := operation.ttl_ms or self._router.default_ttl_ms.get(operation.keyspace):
-            operation.expires_ms = self._clock.wall_ms(now) + ttl_ms
+            wall_ms = self._clock.wall_ms(now)
+            operation.expires_ms = wall_ms + ttl_ms
+            operation.clock_offset_ms = wall_ms - int(1_000 * now)

@@ -179,8 +179,9 @@ def _get_columns(gets: list[Operation], now: float, connection: NodeConnection |
 def _put_columns(puts: list[Operation], now: float) -> Columns:
     ids, keys, values, contexts, write_ids, timestamps = [], [], [], [], [], []
     expiries, generations, quorums, timeouts, flags = [], [], [], [], []
-    deadline, timeout_ms = None, 0
+    deadline, timeout_ms, has_ttl = None, 0, False
     for put in puts:
+        has_ttl = has_ttl or put.clock_offset_ms != 0
         if put.deadline != deadline:  # The operations of a batch share one deadline.
             deadline, timeout_ms = put.deadline, time_left_ms(put.deadline - now)
         ids.append(put.id)
@@ -204,11 +205,17 @@ def _put_columns(puts: list[Operation], now: float) -> Columns:
         "write_id": write_ids,
         "timestamp": timestamps,
         "expires_ms": expiries if any(expiries) else None,
+        "clock_ms": _clock_column(puts, now) if has_ttl else None,
         "generation": generations if any(generations) else None,
         "w": quorums if any(quorums) else None,
         "timeout_ms": timeouts,
         "flags": flags if any(flags) else None,
     }
+
+
+def _clock_column(puts: list[Operation], now: float) -> list[int]:
+    now_ms = int(1_000 * now)
+    return [put.clock_offset_ms and put.clock_offset_ms + now_ms for put in puts]
 
 
 def _qualify_keys(columns: Columns, operations: list[Operation], keyspaces: dict[str, int]) -> None:

@@ -40,6 +40,7 @@ from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.batches import PendingBatch
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all
 from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.expiries import correct_expiries
 from kvnode.runtime.clients.feed_stream import FeedStream
 from kvnode.runtime.clients.feeds import FeedService
 from kvnode.runtime.clients.forwarding import Forwarder
@@ -392,6 +393,8 @@ class ClientService:
                 self.validator, request.puts, keyspaces,
                 keyspace_epochs=epochs, region=request.region,
             )  # fmt: skip
+            if request.puts.clock_ms:
+                correct_expiries(puts, request.puts, self._pump.clock.wall_ms())
             failures += more
             self.busy_keys.note(puts)
         if is_behind:

@@ -371,11 +371,12 @@ class Answers:
         return found
 
     def _expiries(self, write: Write, known_by_us: int, granted: Granted) -> set[int]:
-        own_ms, history = self._watch.expiry_of(write), self._watch.of(write.key)
+        own, history = self._watch.expiries_of(write), self._watch.of(write.key)
         if not history.touches or not write.stamps:
-            return {own_ms}
+            return own
         may_miss = Excuse.TOUCH_MISSES_SIBLING in granted
-        return history.expiries(write, own_ms, known_by_us=known_by_us, may_miss=may_miss)
+        how = {"known_by_us": known_by_us, "may_miss": may_miss}
+        return set().union(*(history.expiries(write, own_ms, **how) for own_ms in own))
 
     def _may_be_expired(self, write: Write, known_by_us: int, granted: Granted) -> bool:
         ahead_ms = self._watch.ahead_ms if Excuse.EXPIRY_CLOCK_SKEW in granted else 0

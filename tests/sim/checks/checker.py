@@ -128,6 +128,7 @@ class Watch:
         self._only_copy_failed_us: dict[str, int] = {}
         """When a disk last failed while a keyspace had w = 1, by its stored name."""
         self._expiry: dict[bytes, int] = {}
+        self._corrected_expiries: dict[bytes, set[int]] = {}
         self._open_requests: dict[tuple[NodeNumber, int, int], _OpenRequest] = {}
         """Requests that a node has not answered, by (node, session, id)."""
         self._sent_on: dict[tuple[NodeNumber, int], ClientWrite] = {}
@@ -346,7 +347,7 @@ class Watch:
         if isinstance(request, ClientWrite):
             self.steps.offer(node, request.key, request.write_id)
             self.slots.on_put(node, request)
-            self._expiry[request.write_id] = request.operation.expires_ms
+            self._note_expiry(request)
             if (write := self.writes_by_id.get(request.write_id)) is not None:
                 write.seen = join(write.seen, request.seen)
                 if request.operation.expires_ms:
@@ -530,6 +531,21 @@ class Watch:
             write = self.writes_by_id.get(heir.write_id)
             if write is not None and not heir.is_explicit:
                 write.seen = join(write.seen, Context({}, frozenset((version.dot,))))
+
+    def _note_expiry(self, request: ClientWrite) -> None:
+        """Record an attempt's expiry, which its node may have corrected to its own time."""
+        name, expires_ms = request.write_id, request.operation.expires_ms
+        if (earlier_ms := self._expiry.get(name, expires_ms)) != expires_ms:
+            self._corrected_expiries.setdefault(name, set()).add(earlier_ms)
+        self._expiry[name] = expires_ms
+        for touch in self.of(request.key).touches if expires_ms else ():
+            if request.timestamp in (touch.stamp, *(stamp for stamp, _ in touch.earlier)):
+                touch.earlier.append((request.timestamp, expires_ms))
+
+    def expiries_of(self, write: Write) -> set[int]:
+        """Return the expiry of a write, and any that other nodes have given its attempts."""
+        others = (self._corrected_expiries.get(name, ()) for name in write.write_ids)
+        return {self.expiry_of(write)}.union(*others)
 
     def expiry_of(self, write: Write) -> int:
         """Return when a write expires, ms since 1970; 0: never."""

@@ -1,0 +1,50 @@
+"""A TTL counts from the nodes' time, also for a client that has missed a step of their clocks."""
+
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from kvclient.testing import Cluster, KitError
+from tests.support.processes.nodes import until
+
+pytestmark = pytest.mark.slow
+
+TTL_S = 20
+WRITES = {
+    "touch": lambda db, key: db.touch(key, ttl=TTL_S),
+    "put": lambda db, key: db.put(key, b"1", ttl=TTL_S),
+    "put_many": lambda db, key: db.put_many({key: b"1"}, ttl=TTL_S),
+    "incr": lambda db, key: db.incr(key, ttl=TTL_S),
+    "put_if": lambda db, key: db.put_if(key, b"1", absent=True, ttl=TTL_S),
+    "get_or_set": lambda db, key: db.get_or_set(key, lambda: b"1", ttl=TTL_S),
+    "default put": lambda db, key: db.keyspace("brief").put(key, b"1"),
+    "default incr": lambda db, key: db.keyspace("brief").incr(key),
+}
+
+
+def has_stepped(cluster):
+    with suppress(KitError):  # A node refuses requests while only its own clock has stepped.
+        return not any(cluster.via(node).get("probe") for node in cluster.ids)
+    return False
+
+
+@pytest.mark.parametrize("step_s", [40, 3_600])
+def test_a_ttl_counts_from_the_nodes_time_after_their_clocks_step_forward(step_s):
+    with Cluster(3, links=False) as cluster, ExitStack() as stack:
+        admin = stack.enter_context(cluster.client())
+        admin.create_keyspace("brief", ttl=TTL_S)
+        admin.put("touch", b"1")
+        clients = {name: stack.enter_context(cluster.client()) for name in WRITES}
+        for db in clients.values():
+            db.get_many(map(str, range(30)))  # Each client learns the time of every node.
+        admin.put("probe", b"1", ttl=step_s - 1)
+        for node in cluster.ids:
+            cluster.skew(node, 1_000 * step_s)
+        until(lambda: has_stepped(cluster), what="the step on all nodes")
+        with cluster.client() as fresh:
+            for name, write in WRITES.items():
+                write(clients[name], name)
+                for db in (fresh, clients[name]):
+                    keyspace = db.keyspace("brief" if "default" in name else "default")
+                    assert keyspace.get(name) == b"1", name
+                    assert TTL_S / 2 < (keyspace.ttl(name) or 0) <= TTL_S + 1, name
