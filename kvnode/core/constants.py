@@ -62,7 +62,7 @@ WATERMARK_ENTRIES_MAX = 512
 
 SEEN_INTERVALS_MAX = 64
 """The maximum number of intervals of out-of-order write counters that a node clock keeps for one
-actor. Dropping an interval is safe, because anti-entropy restores it.
+actor. Further ones wait in memory (kvnode.core.replica.clock_overflow).
 """
 
 TREE_RING = 8_192

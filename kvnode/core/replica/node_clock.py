@@ -8,9 +8,9 @@ of order are kept as intervals above the floor until the gap closes.
     key: u32 partition | u64 actor (big-endian)
     value: u8 format = 1 | u64 floor | the lowest 64 intervals as (u64 first, u64 last)
 
-It is always safe to forget an interval, because anti-entropy raises the floor later. A floor must
-be forgotten if the records that it covers are lost, because a floor must never claim a write that
-this node lacks.
+Further intervals wait in memory (kvnode.core.replica.clock_overflow). It is always safe to forget
+an interval. A floor must be forgotten if the records that it covers are lost, because a floor must
+never claim a write that this node lacks.
 
 After a complete anti-entropy comparison, each replica may merge the clock that the other replica
 had when the comparison began. This closes the gaps left by writes that were superseded before they
@@ -38,6 +38,8 @@ import mmh3
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
+from kvnode.core.replica.clock_overflow import ClockOverflow, Run
+from kvnode.core.replica.clock_overflow import Place as Place
 from kvnode.core.ring.topology import FIRST_EPOCH
 from kvnode.core.versions.dvvset import Context, Dot
 
@@ -52,13 +54,6 @@ a replica of the partition. No real actor has this id.
 """
 _SEED = 0x666C6F6F  # The hash seed: "floo" in ASCII.
 _MASK = (1 << 64) - 1
-
-Place = tuple[Partition, int]
-"""A (partition, actor) pair, which is the key of one entry of the node clock. An actor identifies
-a process that coordinates writes.
-"""
-Run = tuple[int, int]
-"""An interval of one actor's write counters that this node has seen, as (first, last)."""
 
 
 class BadClockReport(Exception):
@@ -134,13 +129,15 @@ class NodeClock:
     """
 
     __slots__ = (
-        "_above", "_actors", "_bridged", "_changed", "_drops", "_floor", "_reports", "_terms",
+        "_above", "_actors", "_bridged", "_changed", "_drops", "_floor", "_overflow", "_reports",
+        "_terms",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self._actors: dict[Partition, dict[int, None]] = {}
         self._floor: dict[Place, int] = {}
         self._above: dict[Place, list[Run]] = {}
+        self._overflow = ClockOverflow()
         self._bridged: dict[Partition, dict[int, int]] = {}
         """For each actor, the counter below which this node has every write that still exists."""
         self._changed: dict[Place, None] = {}
@@ -349,6 +346,7 @@ class NodeClock:
                 continue
             place = (partition, actor)
             del self._floor[place]
+            self._overflow.forget(place)
             self._above.pop(place, None)
             self._changed[place] = None
 
@@ -383,14 +381,11 @@ class NodeClock:
 
         The intervals may be unordered and may overlap.
         """
-        merged: list[Run] = []
-        for first, last in sorted(runs):
-            if first <= floor + 1:
-                floor = max(floor, last)
-            elif merged and first <= merged[-1][1] + 1:
-                merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
-            else:
-                merged.append((first, last))
+        floor, merged = _merge(floor, runs)
+        while lowest := self._overflow.take(place, SEEN_INTERVALS_MAX - len(merged)):
+            floor, merged = _merge(floor, merged + lowest)
+        if excess := merged[SEEN_INTERVALS_MAX:]:
+            self._overflow.add(place, excess)
         self._actors.setdefault(place[0], {})[place[1]] = None
         self._floor[place] = floor
         if merged:
@@ -415,6 +410,19 @@ class NodeClock:
         floor = _VALUE.pack(_FORMAT, self._floor.get(place, 0))
         runs = self._above.get(place)
         return floor if runs is None else floor + b"".join(_RUN.pack(*run) for run in runs)
+
+
+def _merge(floor: int, runs: list[Run]) -> tuple[int, list[Run]]:
+    """Return the floor that the intervals reach, and the sorted, disjoint intervals above it."""
+    merged: list[Run] = []
+    for first, last in sorted(runs):
+        if first <= floor + 1:
+            floor = max(floor, last)
+        elif merged and first <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
+        else:
+            merged.append((first, last))
+    return floor, merged
 
 
 def _lacks(context: Context, floor: Callable[[int], int]) -> list[MissingDots]:

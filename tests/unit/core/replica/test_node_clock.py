@@ -10,6 +10,7 @@ import pytest
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
+from kvnode.core.replica import clock_overflow
 from kvnode.core.replica.node_clock import BadClockReport, ClockReport, MissingDots, NodeClock
 from kvnode.core.versions.dvvset import Dot
 from tests.unit.core.builders import context, dot, dots
@@ -102,6 +103,32 @@ def test_intervals_are_bounded_and_the_lowest_are_kept() -> None:
         node_clock.check()
     assert node_clock.has_seen(P, Dot(1, 3))
     assert node_clock.highest(P, 1) == 3 + 2 * (SEEN_INTERVALS_MAX - 1)
+
+
+@pytest.mark.parametrize("lost", [500, 1_001])
+def test_shuffled_dots_leave_only_the_gap_of_a_lost_write(lost: int) -> None:
+    node_clock = NodeClock()
+    for counter in sorted({*range(1, 1_001)} - {lost}, key=lambda each: each * 617 % 1_009):
+        node_clock.add(P, Dot(1, counter))
+    node_clock.check()
+    assert (node_clock.floor(P, 1), node_clock.highest(P, 1)) == (lost - 1, 1_000)
+
+
+def test_dropped_clock_forgets_its_excess_intervals() -> None:
+    node_clock = NodeClock()
+    for counter in range(2, 1_000, 2):
+        node_clock.add(P, Dot(1, counter))
+    node_clock.drop(P)
+    node_clock.add(P, Dot(1, 3))
+    assert node_clock.highest(P, 1) == 3
+
+
+def test_full_overflow_forgets_its_oldest_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clock_overflow, "INTERVALS_MAX", 2)
+    overflow = clock_overflow.ClockOverflow()
+    overflow.add((P, 1), [(3, 3)])
+    overflow.add((P, 2), [(7, 7), (5, 5)])
+    assert [overflow.take((P, actor), 9) for actor in (1, 2)] == [[], [(5, 5), (7, 7)]]
 
 
 # ---- on disk ------------------------------------------------------------------------------------
