@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import itertools
-import os
 import time
 from pathlib import Path
 
-import grpc
 import pytest
 
 import kvclient
@@ -23,10 +21,10 @@ from kvnode.core.versions import duplicates, record
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.types.counter import COUNTER
 from kvproto import kv_pb2
-from kvproto.counter_writers import WRITER_ID, first_writer_id
-from tests.support.clients import wire
+from kvproto.counter_writers import first_writer_id
 from tests.support.processes.nodes import until
 from tests.support.processes.outages import BRISK, CONVERGE_S, VICTIM, Recovery, Rig, rig_for
+from tests.support.processes.raw_puts import count_briefly, send_puts
 from tests.support.scale import scaled
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -41,10 +39,6 @@ HOUR_MS = 3_600_000
 def stored_record(rig: Rig, node: str, name: bytes) -> Record:
     key = encode_key("default", name)
     return record.decode(key, dict(rig.stored(node, Family.RECORDS))[key])
-
-
-def channel_to(rig: Rig, node: str) -> grpc.Channel:
-    return grpc.insecure_channel(rig.cluster.node(node).address, [("grpc.enable_http_proxy", 0)])
 
 
 def put_siblings(rig: Rig, key: bytes, values: list[bytes], keyspace: str = "default") -> None:
@@ -147,26 +141,6 @@ def test_replicas_whose_siblings_exceed_the_limit_together_converge_once_a_clien
         rig.stop_and_check_replicas()
 
 
-def send_puts(
-    rig: Rig, node: str, keys: list[bytes], value: bytes, *, flag: int = 0, write_ids=None
-) -> list[kv_pb2.Failure]:
-    """Send one frame of puts to one coordinator, without retries. Return the failures."""
-    frame = kv_pb2.PipelineRequest(format=1)
-    frame.puts.MergeFrom(
-        kv_pb2.Puts(
-            id=range(1, len(keys) + 1),
-            key=keys,
-            value=[value] * len(keys),
-            write_id=write_ids or [os.urandom(constants.WRITE_ID_BYTES) for _ in keys],
-            timestamp=[wire.hlc()] * len(keys),
-            timeout_ms=[int(1_000 * 2 * wire.TIMEOUT_S)] * len(keys),
-            flags=[flag] * len(keys),
-        )
-    )
-    with channel_to(rig, node) as channel, wire.Stream(channel, "KV/Pipeline") as stream:
-        return list(stream.ask(frame, answers=len(keys)).failures)
-
-
 def increment(rig: Rig, node: str, key: bytes, writers: list[int], *, number: int = 1) -> int:
     """Set each writer's total to `number`, through one node. Return how many were refused."""
     ids = [writer.to_bytes(8) + number.to_bytes(8) for writer in writers]
@@ -175,18 +149,6 @@ def increment(rig: Rig, node: str, key: bytes, writers: list[int], *, number: in
     )
     assert all("writers" in str(failure) for failure in failures), failures
     return len(failures)
-
-
-def count_briefly(rig: Rig, node: str, keys: list[bytes]) -> None:
-    """Add 1 to a counter for each entry of `keys`, each time as a new writer that ends soon."""
-    life_ms = 1_000
-    while keys:
-        first = first_writer_id(int(1000 * time.time()) + life_ms)
-        ids = [(first + at).to_bytes(8) + (1).to_bytes(8) for at in range(len(keys))]
-        failures = send_puts(rig, node, keys, b"1", flag=kv_pb2.PUT_INCREMENT, write_ids=ids)
-        assert all(WRITER_ID in str(failure) for failure in failures), failures
-        # These writers had ended before they arrived.
-        keys, life_ms = [keys[failure.id - 1] for failure in failures], 2 * life_ms
 
 
 @pytest.mark.long
