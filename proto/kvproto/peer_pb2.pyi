@@ -1284,6 +1284,7 @@ class AskKeys(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     SLICE_FIELD_NUMBER: _builtins.int
+    TRACES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     partition: _builtins.int
     start: _builtins.bytes
@@ -1292,6 +1293,8 @@ class AskKeys(_message.Message):
     limit: _builtins.int
     records: _builtins.bool
     """Return whole records instead of their fingerprints."""
+    traces: _builtins.bool
+    """Return the traces of purged records in place of the records."""
     @_builtins.property
     def slice(self) -> Global___AskSlice:
         """Answered by a TellSlice. A node without scans responds with a TellKeys."""
@@ -1306,10 +1309,11 @@ class AskKeys(_message.Message):
         limit: _builtins.int = ...,
         records: _builtins.bool = ...,
         slice: Global___AskSlice | None = ...,
+        traces: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["slice", b"slice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "id", b"id", "limit", b"limit", "partition", b"partition", "records", b"records", "slice", b"slice", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "id", b"id", "limit", b"limit", "partition", b"partition", "records", b"records", "slice", b"slice", "start", b"start", "traces", b"traces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1686,6 +1690,7 @@ class TellRoots(_message.Message):
     KEEPS_NOTHING_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     PAXOS_FIELD_NUMBER: _builtins.int
+    WITH_TRACES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     keeps_nothing: _builtins.bool
     """The responder holds no hint for the requester."""
@@ -1705,6 +1710,10 @@ class TellRoots(_message.Message):
     def paxos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The responder's state for conditional writes. Omitted if no row has any."""
 
+    @_builtins.property
+    def with_traces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partitions that have traces to copy. Not sent before 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -1716,10 +1725,11 @@ class TellRoots(_message.Message):
         keeps_nothing: _builtins.bool = ...,
         epoch: _builtins.int = ...,
         paxos: _abc.Iterable[_builtins.bytes] | None = ...,
+        with_traces: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "id", b"id", "keeps_nothing", b"keeps_nothing", "partition", b"partition", "paxos", b"paxos", "proven", b"proven", "report", b"report", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "id", b"id", "keeps_nothing", b"keeps_nothing", "partition", b"partition", "paxos", b"paxos", "proven", b"proven", "report", b"report", "verdict", b"verdict", "with_traces", b"with_traces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,6 +72,8 @@ class RootResult(NamedTuple):
     """
     paxos: bytes = b""
     """The responder's encoded PaxosReport, if conditional writes are enabled."""
+    has_traces: bool = False
+    """Whether the responder has traces of purged records that the requester may need to copy."""
 
 
 class RootsResponse(NamedTuple):
@@ -133,6 +135,8 @@ class KeysRequest(NamedTuple):
     """Whether to send whole records instead of their hashes, because the requester has almost no
     data in the partition.
     """
+    wants_traces: bool = False
+    """Whether to send the traces from `start` on, in place of the records."""
 
 
 class KeysResponse(NamedTuple):

@@ -541,9 +541,15 @@ class RecordStore:
         old = decode(key, self._records[key] or b"")
         latest = max(map(latest_stamp, old.versions), default=0)
         self.marks.raise_reaped(self.trees.partition_of(key), latest)
-        if not leaves_trace:
-            return
-        trace = memory_of(old, self.request_ids.last, self.reaped(key))
+        if leaves_trace:
+            self._store_trace(key, memory_of(old, self.request_ids.last, self.reaped(key)))
+
+    def keep_trace(self, key: StorageKey, theirs: ReapedRecord) -> None:
+        """Merge another replica's trace of a key into the fetched one, as of this turn."""
+        trace = theirs.merged(self.reaped(key))._replace(request_id=self.request_ids.last)
+        self._store_trace(key, trace.encode())
+
+    def _store_trace(self, key: StorageKey, trace: bytes) -> None:
         self._reaped[key] = trace
         self.batch.put(Family.TOMBSTONES, key, trace)
         self.tombstones.remembered[self.trees.partition_of(key)] = None

@@ -94,6 +94,17 @@ class ReapedRecord(NamedTuple):
         names = encode_replaced(_NOBODY, writes, older)
         return cls(max(stamps, default=Timestamp(0)), request_id, names)
 
+    def merged(self, other: ReapedRecord | None) -> ReapedRecord:
+        """Return a trace that also rejects the writes that another trace of the key rejects."""
+        if other is None:
+            return self
+        names = encode_replaced(_NOBODY, (), (self.names, other.names))
+        return self._replace(stamp=max(self.stamp, other.stamp), names=names)
+
+    def encode(self) -> bytes:
+        """Return the value to store in the tombstone index."""
+        return _REAPED.pack(0, self.stamp, self.request_id) + self.names
+
     def outranks(self, version: Version) -> bool:
         """Return whether the purged (reaped) record would have superseded this version."""
         return version.timestamp < self.stamp or is_replaced_by(
@@ -315,8 +326,7 @@ def memory_of(record: Record, request_id: int, before: ReapedRecord | None = Non
 
     `before` is the entry from an earlier purge of the same key, if any. It is merged in.
     """
-    reaped = ReapedRecord.of(record.versions, request_id, before=before)
-    return _REAPED.pack(0, reaped.stamp, request_id) + reaped.names
+    return ReapedRecord.of(record.versions, request_id, before=before).encode()
 
 
 def reaped_of(value: bytes | None) -> ReapedRecord | None:

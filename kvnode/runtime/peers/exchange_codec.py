@@ -88,9 +88,9 @@ def encode_exchange_requests(columns: peer_pb2.ExchangeAsks, requests: Sequence[
                 )
             case HashesRequest(number, partition, groups):
                 columns.hashes.add(id=number, partition=partition, group=groups)
-            case KeysRequest(number, partition, start, end, limit, records):
+            case KeysRequest(number, partition, start, end, limit, records, traces):
                 rows = {"partition": partition, "start": start, "end": end, "limit": limit}
-                columns.keys.add(id=number, records=records, **rows)
+                columns.keys.add(id=number, records=records, traces=traces, **rows)
             case TakeOver(question, partition, report, is_proven):
                 columns.take_over.add(
                     id=question, partition=partition, report=report, proven=is_proven
@@ -159,7 +159,7 @@ def _decode_evict_keys(row: peer_pb2.EvictKeys) -> EvictKeys:
 
 def _decode_keys_request(row: peer_pb2.AskKeys) -> KeysRequest:
     wanted = (Partition(row.partition), row.start, row.end, row.limit)
-    return KeysRequest(row.id, *wanted, wants_records=row.records)
+    return KeysRequest(row.id, *wanted, wants_records=row.records, wants_traces=row.traces)
 
 
 def encode_exchange_responses(
@@ -178,6 +178,7 @@ def encode_exchange_responses(
                     proven=[answer.is_proven for answer in answers],
                     report=[answer.report for answer in answers],
                     paxos=_encode_paxos(answers),
+                    with_traces=[answer.partition for answer in answers if answer.has_traces],
                 )
             case HashesResponse(number, is_known, hashes):
                 columns.hashes.add(id=number, known=is_known, hash=hashes)
@@ -215,7 +216,9 @@ def decode_exchange_responses(
     responses: list[_Response] = []
     for roots in columns.roots:
         paxos = _decode_paxos(roots.paxos, len(roots.partition))
-        rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report, paxos)
+        with_traces = {*roots.with_traces}
+        traces = [partition in with_traces for partition in roots.partition]
+        rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report, paxos, traces)
         answers = tuple(
             RootResult(Partition(p), _verdict(verdict), *fields) for p, verdict, *fields in rows
         )

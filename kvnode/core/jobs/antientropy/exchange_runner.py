@@ -26,6 +26,7 @@ from typing import Any, assert_never
 from kvnode.core.base.batch import Family
 from kvnode.core.base.pacing import rests_until
 from kvnode.core.jobs.antientropy.exchange import (
+    PAGE,
     ExchangeStats,
     FetchDigests,
     FetchHashes,
@@ -250,8 +251,18 @@ class ExchangeRunner:
     # ---- one exchange ----------------------------------------------------------------------
 
     def _exchange(self, name: Name) -> Steps[None]:
-        run, result = self._runs[name], None
-        begun = run.begun
+        run = self._runs[name]
+        try:
+            is_complete = yield from self._compare(run)
+            if is_complete and run.begun.needs_traces:
+                yield from self._copy_traces(run.begun)
+        except _Aborted:
+            is_complete = False
+        self._end(name, is_complete=is_complete)
+
+    def _compare(self, run: Run) -> Steps[bool]:
+        """Compare and repair the records, and return whether no difference is left."""
+        begun, result = run.begun, None
         conversation = exchange(
             self._holdings.trees,
             begun.view,
@@ -265,10 +276,17 @@ class ExchangeRunner:
                 self._require_valid(begun)
                 result = yield from self._carry_out(run, conversation.send(result))
         except StopIteration as stop:
-            is_complete = stop.value
-        except _Aborted:
-            is_complete = False
-        self._end(name, is_complete=is_complete)
+            return bool(stop.value)
+
+    def _copy_traces(self, begun: ExchangeStart) -> Steps[None]:
+        request = KeysRequest(0, begun.view.partition, b"", b"", PAGE, wants_traces=True)
+        while True:
+            page: KeysResponse = yield from self._ask(begun.peer, request, durable=True)
+            self._require_valid(begun)
+            yield from self._holdings.traces.store(page)
+            if page.is_last:
+                return
+            request = request._replace(start=page.covered + b"\x00")
 
     def _require_valid(self, begun: ExchangeStart) -> None:
         if not self.is_valid(begun):

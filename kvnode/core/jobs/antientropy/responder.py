@@ -1,7 +1,7 @@
 """Handles the anti-entropy requests of other nodes.
 
 - RootsRequest and HashesRequest are answered immediately from the hash trees.
-- KeysRequest scans the store and returns fingerprints or whole records. A request for a
+- KeysRequest scans the store and returns fingerprints, whole records or traces. A request for a
   collection's chunk digests is answered immediately.
 - TakeOver merges the peer's node clock into this node's.
 
@@ -24,6 +24,7 @@ from kvnode.core.jobs.antientropy.closing import NO_REPORT, BallotCloser, PaxosR
 from kvnode.core.jobs.antientropy.exchange import PAGE, KeyPage, SharedRanges, shared, visited
 from kvnode.core.jobs.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.jobs.antientropy.region_lag import RegionLag
+from kvnode.core.jobs.antientropy.traces import TraceCopier
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages.background import (
     ExchangeRequest,
@@ -81,6 +82,7 @@ class Holdings(NamedTuple):
     closer: BallotCloser
     round_trips_us: Mapping[NodeNumber, int]
     lag: RegionLag
+    traces: TraceCopier
     unchecked: Container[Partition] = ()
     """The partitions that cannot be compared yet (kvnode.core.jobs.integrity.rollback)."""
 
@@ -100,6 +102,7 @@ class Holdings(NamedTuple):
             closer,
             replica.round_trips_us,
             RegionLag(replica.number),
+            TraceCopier(replica),
             replica.unchecked,
         )
 
@@ -197,6 +200,8 @@ class ExchangeStart(NamedTuple):
     fence_generation: int = 0
     """The result of `Fences.generation` when the comparison began."""
     began_at: Instant = Instant(0)
+    needs_traces: bool = False
+    """Whether this node is catching up, and the peer has traces of purged records."""
 
     @property
     def is_awaited(self) -> bool:
@@ -296,6 +301,11 @@ class ExchangeResponder(Service):
         if (view := self._holdings.compared(peer, request.partition)) is None:
             self._refuse(peer, request, out)
             return
+        if request.wants_traces:
+            read = self._holdings.traces.read
+            page = read(self.store, view.partition, request.start, _limit(request))
+            out.send(peer, self._copies(request, view, page))
+            return
         first, last = trees.leaf_bounds(view.partition, 0, LEAVES - 1)
         end = min(last, request.end) if last and request.end else request.end or last
         page = self.store.scan(Family.RECORDS, max(first, request.start), end, _limit(request))
@@ -353,14 +363,21 @@ class ExchangeResponder(Service):
             if mine.root == line.root and tick.has_disk_space:
                 holdings.closer.on_complete(peer, view, theirs)
         report = holdings.node_clock.report(view.partition)
+        verdict = RootComparison.FLOORS if mine.root == line.root else RootComparison.DIFFER
         if mine.digest == line.digest:
             self._on_peer_clocks(peer, view, PeerClocks(report, line.is_proven, theirs))
             if mine.root == line.root:
-                return RootResult(
-                    view.partition, RootComparison.SAME, mine.is_proven, b"", mine.paxos
-                )
-        verdict = RootComparison.FLOORS if mine.root == line.root else RootComparison.DIFFER
-        return RootResult(view.partition, verdict, mine.is_proven, report, mine.paxos)
+                verdict, report = RootComparison.SAME, b""
+        has_traces = self._has_traces_for(line)
+        return RootResult(view.partition, verdict, mine.is_proven, report, mine.paxos, has_traces)
+
+    def _has_traces_for(self, line: PartitionRoot) -> bool:
+        """Return whether the requester may be catching up on a partition that has traces here."""
+        topology = self._holdings.topology()
+        is_moving = topology.altering or topology.transfer(line.partition) is not None
+        if not line.digest or (line.is_proven and not is_moving):
+            return False
+        return bool(self._holdings.traces.read(self.store, line.partition, b"", 1).pairs)
 
     def _hashes(
         self, view: SharedRanges | None, request: HashesRequest

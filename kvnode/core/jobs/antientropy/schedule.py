@@ -372,8 +372,11 @@ class ExchangeSchedule(Service):
     def _on_answer(self, begun: ExchangeStart, answer: RootResult) -> None:
         report = begun.report if answer.verdict is RootComparison.SAME else answer.report
         clocks = PeerClocks(report, answer.is_proven, PaxosReport.decode(answer.paxos))
-        begun = begun._replace(peer_floors=clocks)
+        needs_traces = answer.has_traces and bool(begun.unproven_generation or begun.since)
+        begun = begun._replace(peer_floors=clocks, needs_traces=needs_traces)
         match answer.verdict:
+            case RootComparison.SAME | RootComparison.FLOORS if needs_traces:
+                self._exchange(begun)
             case RootComparison.SAME | RootComparison.FLOORS:
                 if self.exchanges.is_valid(begun):
                     self._complete(begun, were_equal=True)
