@@ -179,6 +179,10 @@ def test_the_latest_release_is_upgraded_on_separate_machines(trees: Trees, tmp_p
             nodes = json.loads(operator.run("kvnode status --json", flags=seeds))["nodes"]
             return {node["id"]: (node["state"], node["version"]) for node in nodes}
 
+        def reasons_not_ready() -> list[str | None]:
+            printed = operator.run("kvnode status --json --check", flags=seeds)
+            return [node["why_not_ready"] for node in json.loads(printed)["nodes"]]
+
         expected = dict.fromkeys(operator.nodes, ("up", release.reports))
         with working_client(operator, old, "old"), working_client(operator, TODAY, "new"):
             for node in expected:
@@ -186,6 +190,7 @@ def test_the_latest_release_is_upgraded_on_separate_machines(trees: Trees, tmp_p
                 operator.restart(node)
                 expected[node] = "up", kvnode.__version__
                 until(lambda: shown() == expected, what=f"the return of {node}")
+                until(lambda: not any(reasons_not_ready()), what=f"the readiness of {node}")
                 with operator.client() as db:
                     upgrade_client.run(db, "check", release.kinds)
         run(old.client(operator.seeds, "check", *release.kinds))
@@ -223,8 +228,8 @@ def test_an_upgraded_cluster_is_regrouped_grown_and_shrunk_with_a_node_killed_in
     released: Released, trees: Trees
 ) -> None:
     """A soak goes from 12 nodes to 15 and 11. Otherwise six nodes are only regrouped."""
-    count, kinds = 12 if is_soak() else 6, RELEASES[LATEST].kinds
-    nodes, old = released(LATEST, count), trees(LATEST)
+    count, kinds = 12 if is_soak() else 6, RELEASES["0.4.0"].kinds
+    nodes, old = released("0.4.0", count), trees("0.4.0")
     run(old.client(nodes.seeds, "write", *kinds))
     with ExitStack() as stack:
         stack.enter_context(grown(nodes))
