@@ -3,7 +3,8 @@
 Hinted handoff is throttled, and delivers in key order. Two kinds of request cannot wait for it:
 
 - A coordinator sends a hint for a replica that this fallback node can reach. That replica does not
-  know that it is behind, so it must get the write before the client is answered.
+  know that it is behind, so it must get the write before the client is answered. The coordinator
+  gets the records that the replicas return, because its own may be stale.
 - A scan has found too many replicas behind, and needs the hints of one key range.
 
 The writes go to all healthy replicas, because a hint's own replica may be down. The hints stay, and
@@ -12,7 +13,8 @@ are delivered as usual. A replica that refuses or is slow delays a request, but 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import reduce
 
 from kvnode.core.base.batch import Family
 from kvnode.core.constants import WEAK_WAIT_US
@@ -41,8 +43,10 @@ from kvnode.core.replica.hints import (
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.runner import Runner, TaskGroup
-from kvnode.core.tasks.steps import Ask, Steps, Together
-from kvnode.core.versions.record import DamagedRecord, Encoded, verify
+from kvnode.core.tasks.steps import Ask, Responses, Steps, Together
+from kvnode.core.versions.merge import sync
+from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode, verify
+from kvnode.core.versions.record_size import fits
 
 RANGE_HINTS = 256
 """The most hints for one replica that a scan's request passes on."""
@@ -90,15 +94,32 @@ class HintRelay:
         self, sender: NodeNumber, write: ReplicaWrite, reply: ReplicaWriteReply
     ) -> Steps[None]:
         wait_us = min(WEAK_WAIT_US, (write.deadline_us - self._runner.tick.now) // 2)
-        yield from self._send(write.key, write.record, wait_us, skipped=sender)
+        responses = yield from self._send(write._replace(fallback_for=0), wait_us, skipped=sender)
+        reply = self._with_records(write.key, reply, responses.values())
         self._runner.tick.out.send(sender, reply, durable=True)
+
+    def _with_records(
+        self, key: StorageKey, reply: ReplicaWriteReply, responses: Iterable[ReplicaWriteReply]
+    ) -> ReplicaWriteReply:
+        """Return an acknowledgement with the records that the replicas have returned."""
+        returned = [each.record for each in (reply, *responses) if each.record]
+        if not returned:
+            return reply
+        try:
+            merged = reduce(sync, [decode(key, each) for each in returned])
+        except DamagedRecord:
+            return reply
+        return reply._replace(record=encode(key, merged)) if fits(merged) else reply
 
     def relay_range(self, sender: NodeNumber, request: SliceRequest) -> Steps[None]:
         """Pass on the first hints of a range, and respond with the position that they reach."""
         span, sends, places = request.span, [], []
+        deadline = Instant(self._runner.tick.now + WEAK_WAIT_US)
         for owner in [owner for owner, each in self._hints.ledgers.items() if each.pending]:
             records, place = self._read_range(owner, span)
-            sends += [self._send(key, record, WEAK_WAIT_US) for key, record in records]
+            for key, record in records:
+                write = ReplicaWrite(0, key, record, deadline, WriteKind.HANDOFF, 0)
+                sends.append(self._send(write, WEAK_WAIT_US))
             places += [place] if place else []
         yield Together(sends)
         place = (max if span.is_reverse else min)(places, default=b"")
@@ -123,10 +144,8 @@ class HintRelay:
                 records.append((key, record))
         return records, b"" if page.is_last else key + (b"" if span.is_reverse else b"\x00")
 
-    def _send(
-        self, key: StorageKey, record: Encoded, wait_us: int, skipped: NodeNumber = 0
-    ) -> Steps[None]:
-        targets = [x for x in self._fallback.owners_of(key) if x != skipped and self._is_healthy(x)]
-        deadline = Instant(self._runner.tick.now + wait_us)
-        write = ReplicaWrite(0, key, record, deadline, WriteKind.HANDOFF, 0)
-        yield Ask(dict.fromkeys(targets, write), wait_us)
+    def _send(self, write: ReplicaWrite, wait_us: int, skipped: NodeNumber = 0) -> Steps[Responses]:
+        owners = self._fallback.owners_of(write.key)
+        targets = [node for node in owners if node != skipped and self._is_healthy(node)]
+        responses: Responses = yield Ask(dict.fromkeys(targets, write), wait_us)
+        return responses

@@ -411,15 +411,18 @@ class Coordinator:
         """Count write acknowledgements that need no stored record, outside a full iteration of the
         node's loop.
 
-        Returns False, without handling any reply, if one of the replies is a refusal, returns a
-        record, belongs to a read repair or a background job, or may start another Paxos round.
+        Returns False, without handling any reply, if one of the replies is a refusal or is weak,
+        returns a record, belongs to a read repair or a background job, or may start another Paxos
+        round.
         """
         queues = self.conditional.queues
         for reply in replies:
             if reply.status or reply.record or reply.id > OPERATION_ID_MAX:
                 return False
-            if type(self._ops.table.get(reply.id)) in _GENERAL_READS:
+            if type(op := self._ops.table.get(reply.id)) in _GENERAL_READS:
                 return False
+            if reply.is_unproven or (type(op) is WriteOp and node not in op.holders):
+                return False  # A weak acknowledgement sets a timer, which only a turn schedules.
             if queues.rounds and queues.key_awaiting(reply.id, Phase.ACCEPT):
                 return False
         self.begin(out, now, wall_ms)

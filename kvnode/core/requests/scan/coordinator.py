@@ -36,6 +36,7 @@ from kvnode.core.constants import (
     PAGES_QUEUED_MAX,
     SLICE_BUSY,
     SLICE_KEYS,
+    WEAK_WAIT_US,
 )
 from kvnode.core.keys import (
     CACHE_LOCK_AT,
@@ -88,6 +89,7 @@ _PERMANENT_ERRORS = (ErrorCode.UNKNOWN_KEYSPACE,)
 fail in the same way.
 """
 _ENDS_AT = attrgetter("ends_at")
+_WEAK_UNTIL = attrgetter("weak_until")
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _DROPPED = "the keyspace was dropped or flushed during the scan"
 _BEHIND = "is receiving its hints"
@@ -148,7 +150,8 @@ class ScanCoordinator:
         # While one long scan is running a step, the waiting scans need no timer: they resume when
         # that step finishes.
         resume_at = self._throttled_until if self._waiting and not self._is_one_working() else None
-        return earliest(resume_at, min(map(_ENDS_AT, chain(self._pages, self._queued))))
+        weak_until = min(filter(None, map(_WEAK_UNTIL, self._pages)), default=None)
+        return earliest(resume_at, weak_until, min(map(_ENDS_AT, chain(self._pages, self._queued))))
 
     # ---- events --------------------------------------------------------------------------
 
@@ -182,6 +185,8 @@ class ScanCoordinator:
             part.failed[node] = why
         elif response.is_behind and page.request.keyspace.sloppy and not part.hinted:
             part.failed[node] = _BEHIND
+            wait_us = min(WEAK_WAIT_US, (page.request.deadline_us - self._now) // 2)
+            page.weak_until = page.weak_until or Instant(self._now + wait_us)
         elif not part.accept(node, response):
             self._request_slice(page, part, node)
         self._advance_part(page, part)
@@ -242,6 +247,8 @@ class ScanCoordinator:
         for page in [page for page in (*self._pages, *self._queued) if page.ends_at <= self._now]:
             page.failure = self._failed(page.request, ErrorCode.TIMEOUT, "the deadline passed")
             self._answer(page)
+        for page in [*filter(_WEAK_UNTIL, self._pages)]:
+            self._end_weak_wait_if_due(page)
         while self._waiting and not self._is_throttled(self._waiting[0]):
             self._advance(self._waiting.popleft())
         self._start_queued()
@@ -270,7 +277,7 @@ class ScanCoordinator:
 
     def _start_step(self, page: ScanPage) -> None:
         topology, request = self._replica.topology, page.request
-        page.step_began = self._now
+        page.step_began, page.weak_until = self._now, None
         page.step_keys = SLICE_BUSY if self._is_busy else SLICE_KEYS
         scope = request.scope or Scope("", Consistency.GLOBAL, request.r)
         page.parts = [
@@ -292,12 +299,15 @@ class ScanCoordinator:
             return
         if part.failed and self._needs_hints(part):
             self._request_hints(page, part)
-        if part.hinted:
+        if part.hinted and part.counts_weak:
+            part.hinted.awaited.clear()
+            self._request_all(page, part)
+        elif part.hinted:
             part.hinted.awaited = {*filter(self._coordinator.is_healthy, part.hinted.awaited)}
             if part.hinted.awaited:
                 return
         if are_met(part.quorums, part.responses):
-            if not (part.hinted and self._request_all(page, part)):
+            if part.counts_weak or not (part.hinted and self._request_all(page, part)):
                 self._merge(page, part)
         else:
             # The regions' quorums go first, because their responses also count in the overall one.
@@ -364,9 +374,16 @@ class ScanCoordinator:
             self._request_slice(page, part, node)
         return True
 
+    def _end_weak_wait_if_due(self, page: ScanPage) -> None:
+        if page.weak_until is not None and page.weak_until <= self._now:
+            page.weak_until = None
+            for part in page.parts:
+                part.counts_weak = True
+                self._advance_part(page, part)
+
     def _needs_hints(self, part: PagePart) -> bool:
         """Return whether a part's quorums depend on replicas that are behind."""
-        likely = [*part.responses, *self._expected(part)]
+        likely = [*part.responses, *(() if part.counts_weak else self._expected(part))]
         return _BEHIND in part.failed.values() and not are_met(part.quorums, likely)
 
     def _request_hints(self, page: ScanPage, part: PagePart) -> None:

@@ -2,7 +2,8 @@
 
 The scan first asks the fallback nodes to pass those hints on (kvnode.core.requests.hint_relay), and
 then reads all healthy replicas. A fallback node passes on a limited number of hints at a time, so
-the scan may have to end this step before the end of the range.
+the scan may have to end this step before the end of the range. Like a read, it waits for these
+further nodes only a limited time.
 """
 
 from __future__ import annotations

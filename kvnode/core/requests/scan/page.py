@@ -77,8 +77,8 @@ class PagePart:
     """The part of a page's range that lies within one partition."""
 
     __slots__ = (
-        "counted", "examined", "failed", "failure", "hinted", "id", "owners", "partition", "place",
-        "quorums", "records", "requests", "responses", "rows", "span",
+        "counted", "counts_weak", "examined", "failed", "failure", "hinted", "id", "owners",
+        "partition", "place", "quorums", "records", "requests", "responses", "rows", "span",
     )  # fmt: skip
 
     def __init__(self, partition: Partition, span: KeyRange, quorums: Sequence[Quorum]) -> None:
@@ -97,6 +97,8 @@ class PagePart:
         """The largest number of records that a replica has read for this part."""
         self.failed: dict[NodeNumber, str] = {}
         """The owners whose responses do not count, with the reason."""
+        self.counts_weak = False
+        """Whether the part has stopped waiting for hints and for further replicas."""
         self.hinted: HintedRange | None = None
         """Set once the part has to count replicas that are behind."""
         self.rows: dict[StorageKey, ListedKey | None] | None = None
@@ -237,7 +239,7 @@ class ScanPage:
     __slots__ = (
         "_bytes", "_first", "_held", "_last", "_records_per_key", "_soft_end", "count", "ends_at",
         "failure", "is_remote", "is_small", "listed", "parts", "place", "request", "session",
-        "step_began", "step_keys", "width",
+        "step_began", "step_keys", "weak_until", "width",
     )  # fmt: skip
 
     def __init__(
@@ -258,6 +260,8 @@ class ScanPage:
         """Whether this page reads only a few entries of one collection, and so costs as little as a
         few gets.
         """
+        self.weak_until: Instant | None = None
+        """When this step stops waiting, and counts the replicas that are behind."""
         time_us = request.deadline_us - now
         self.ends_at = Instant(request.deadline_us - time_us // _MARGIN_DIVISOR)
         """The time at which the page is returned even if requests to replicas are still

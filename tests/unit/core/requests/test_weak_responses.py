@@ -189,3 +189,21 @@ def test_a_scan_finds_the_keys_that_are_only_in_hints(monkeypatch, what, is_reve
     cluster.turn(b, ClientLists(SESSION, [scan]))
     cluster.deliver()
     assert [each.key for each in cluster.pages[0].listed] == sorted(keys, reverse=is_reverse)
+
+
+@pytest.mark.parametrize("slow", ["replica", "fallback node"])
+def test_a_slow_node_does_not_fail_a_scan_of_replicas_that_are_behind(slow):
+    key, cluster = encode_key("default", b"log", b"entry"), Cluster(5)
+    a, b, c = cluster.replicas(key)
+    cluster.put(key, b"old")
+    cluster.stop(b, c)
+    cluster.put(key, b"new")
+    come_back(cluster, b, c)
+    silent = {a} if slow == "replica" else {*cluster.running} - {a, b, c}
+    cluster.drops = lambda _, receiver, __: receiver in silent
+    keyspace = cluster.topology.keyspace("default")
+    span = entries_of(keyspace, b"log")
+    scan = ClientList(1, keyspace, span, ScanDetail.KEYS, 2, 100, cluster.now + SECOND_US)
+    cluster.turn(b, ClientLists(SESSION, [scan]))
+    cluster.advance(1)
+    assert [each.key for each in cluster.pages[0].listed] == [key]
