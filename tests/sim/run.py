@@ -31,6 +31,7 @@ from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import AppliedChange, Keyspace
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import NOTHING_SEEN, covers_all, join
+from tests.sim.checks.excuses import WITH_ONE_FAULT
 from tests.sim.checks.handing_on import drain_a_voter
 from tests.sim.checks.healing import describe_differences, end_well, let_end, wait_until
 from tests.sim.checks.history import ABSENT, OK, Level
@@ -49,6 +50,7 @@ from tests.sim.world.event_loop import virtual_system
 from tests.sim.world.faults import Faults
 from tests.sim.world.keys import is_mixed, name_of, storage_key
 from tests.sim.world.sickness import Sickness
+from tests.sim.world.single_faults import run_rounds
 
 _SECOND_US = 1_000_000
 _BLIND = frozenset({"put", "delete"})
@@ -172,7 +174,9 @@ class Running:
             for number, each in enumerate(plan.clients)
         ]
         self.workloads = Workloads(self.world, self.clients)
-        self.faults = Faults(self.world, self.clients, seed=plan.seed, is_unsafe=plan.is_unsafe)
+        # With single faults, readiness alone must make it safe to lose the next disk.
+        is_unsafe = plan.is_unsafe or plan.has_single_faults
+        self.faults = Faults(self.world, self.clients, seed=plan.seed, is_unsafe=is_unsafe)
         self.faults.set_usual_sync(int(plan.knobs.get("world sync_us", 3_000)))
         has_rivals = "world rivals" in plan.knobs and not _FEW & plan.limits.keys()
         self.rivals = Rivals(plan, self.world, self.workloads) if has_rivals else None
@@ -184,16 +188,24 @@ class Running:
 
     def go(self) -> None:
         """Run all phases."""
+        if self.plan.has_single_faults:
+            self.world.watch.excuses.allowed = WITH_ONE_FAULT
+            self._look()
+            run_rounds(self.plan, self.world, self.faults, self.workloads.begin)
+        else:
+            self._run_as_timed()
+        check_phase(self.world)
+        if self.plan.liveness_us:
+            self._be_alive()
+        self._heal()
+
+    def _run_as_timed(self) -> None:
         for item in self.plan.operations:
             self._at(item.at_us, lambda item=item: self._operate(item))  # type: ignore[misc]
         for fault in self.plan.faults:
             self._at(fault.at_us, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
         self._look()
         self.world.run(self.plan.safety_us)
-        check_phase(self.world)
-        if self.plan.liveness_us:
-            self._be_alive()
-        self._heal()
 
     def _look(self) -> None:
         """Periodically check the limits, which no single step is checked against."""

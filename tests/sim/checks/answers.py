@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import product, starmap
 from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey
@@ -37,6 +38,7 @@ from tests.sim.checks.history import (
     Acknowledged,
     KeyHistory,
     Read,
+    Touch,
     Write,
     is_seen_by,
 )
@@ -105,7 +107,9 @@ class Answers:
         # for that step has checked that the new replicas have the write.
         former = [each for each in result.acked if self._stores.has_given_up(each, key, dots)]
         for row, w in needs:
-            slots = [each for each in row if each in former or self._has_slot(each, key, dots)]
+            slots = [
+                each for each in row if each in former or self._has_slot(node, each, key, dots)
+            ]
             if len(slots) < w:
                 message = (
                     f"{brief_value(write.value)} is acknowledged with w={w}, and is durable for"
@@ -147,14 +151,20 @@ class Answers:
         needed = whole if writes and whole and not dots else [dots]
         owners = self._cluster.holders(key, node)
         if not any(
-            all(self._has_slot(owner, key, each, is_sloppy=True) for each in needed)
+            all(self._has_slot(node, owner, key, each, is_sloppy=True) for each in needed)
             for owner in owners
         ):
             message = f"{brief_value(result.value)} is shown before it is durable anywhere"
             self._watch.fail("5-read-is-durable", key, message)
 
     def _has_slot(
-        self, owner: NodeNumber, key: StorageKey, dots: list[Dot], *, is_sloppy: bool | None = None
+        self,
+        node: NodeNumber,
+        owner: NodeNumber,
+        key: StorageKey,
+        dots: list[Dot],
+        *,
+        is_sloppy: bool | None = None,
     ) -> bool:
         if self._stores.has_durable(owner, key, dots):
             return True
@@ -165,7 +175,8 @@ class Answers:
         # A version that arrives again after it was reaped, as in a late retry, is not stored.
         reaped = self._watch.steps.reaped.get(key, NOTHING_SEEN)
         return any(
-            covers(reaped, dot) and self._watch.steps.could_have_reported(owner, key, one_dot(dot))
+            covers(reaped, dot)
+            and self._watch.steps.could_have_reported(owner, key, one_dot(dot), to=node)
             for dot in dots
         )
 
@@ -222,6 +233,7 @@ class Answers:
             Excuse.SLOPPY_STALE_READ in granted
             and read.key in self._watch.hinted
             and history.fallback_read_us >= read.began_us
+            and self._watch.contact.was_lost(read.began_us)
         )
 
     def _may_be_missed(self, read: Read, granted: Granted, write: Write) -> bool:
@@ -229,15 +241,22 @@ class Answers:
         return (
             not self._watch.levels.sees(read.key, read.level, write.level)
             or (Excuse.SMALL_QUORUMS in granted and write.is_weak)
-            or (Excuse.SLOPPY_STALE_READ in granted and self._may_be_a_hint(write, read.began_us))
+            or (
+                Excuse.SLOPPY_STALE_READ in granted
+                and write.used_fallback
+                and self._may_be_hidden(write, read)
+            )
             or self._watch.may_be_lost(write, granted)
         )
 
-    def _may_be_a_hint(self, write: Write, at_us: int) -> bool:
-        """Return whether a write may still have been waiting on a fallback node at an instant."""
-        healed_us = self._watch.healed_us
-        is_delivered = healed_us is not None and (write.ended_us or 0) <= healed_us <= at_us
-        return write.used_fallback and not is_delivered
+    def _may_be_hidden(self, write: Write | Touch, read: Read) -> bool:
+        """Return whether a read may have been unable to find the hints of a write."""
+        return self._watch.contact.may_hide((write.began_us, write.ended_us or 0), read.began_us)
+
+    def _may_have_counted_empty_replica(self, write: Write, later: Write | Touch) -> bool:
+        """Return whether `later` may have had to count a replica that had lost an earlier write."""
+        has_lost = self._watch.of(write.key).has_lost_disk_between(write, later)
+        return has_lost and self._watch.contact.was_lost(later.began_us, later.ended_us)
 
     def _may_survive(self, write: Write, later: Write, granted: Granted) -> bool:
         """Return whether a write may survive a plain put that began after it was acknowledged."""
@@ -246,7 +265,7 @@ class Answers:
             write.is_weak or any(2 * w <= n for n, _, w, _ in self._cluster.numbers_of(key))
         ):
             return True
-        if Excuse.EMPTY_REPLICA_ACK in granted and self._watch.of(key).has_lost_disk_between(
+        if Excuse.EMPTY_REPLICA_ACK in granted and self._may_have_counted_empty_replica(
             write, later
         ):
             return True
@@ -295,10 +314,20 @@ class Answers:
             return False
         if not history.touches or not granted:
             return True
+        touches = [touch for touch in history.touches if touch.outcome == OK]
+        is_hinted = read.key in self._watch.hinted and any(
+            self._may_be_hidden(touch, read) for touch in touches
+        )
+        pairs = product(
+            history.writes if read.value is None else history.of_value[read.value], touches
+        )
         return not (
             self._may_be_stale(history, read, granted)
-            or (Excuse.SLOPPY_STALE_READ in granted and read.key in self._watch.hinted)
-            or (Excuse.EMPTY_REPLICA_ACK in granted and history.losses_us)
+            or (Excuse.SLOPPY_STALE_READ in granted and is_hinted)
+            or (
+                Excuse.EMPTY_REPLICA_ACK in granted
+                and any(starmap(self._may_have_counted_empty_replica, pairs))
+            )
             or any(self._watch.may_be_lost(write, granted) for write in history.writes)
         )
 
@@ -346,7 +375,7 @@ class Answers:
         # Write ids order the plain puts of a session. An explicit put that the later one did not
         # name is removed only where the two meet.
         return not (
-            Excuse.OWN_WRITE_RETURNS in granted
+            Excuse.REPLACED_ON_FALLBACKS in granted
             and write.is_explicit
             and self._are_apart(write, later)
             and not is_seen_by([later], self._watch.dots_of(write))

@@ -53,6 +53,7 @@ from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from tests.sim.checks.answers import Answers
 from tests.sim.checks.cleanup_checks import CleanupChecks
 from tests.sim.checks.conditional_checks import ConditionalChecks
+from tests.sim.checks.contact import Contact
 from tests.sim.checks.excuses import Excuse, Excuses, Granted, Rule
 from tests.sim.checks.floor_history import FloorHistory
 from tests.sim.checks.history import FAILED as FAILED
@@ -106,11 +107,13 @@ class Watch:
         """How far any node's physical clock has been ahead of true time, and how far behind."""
         self.started_us = self.damaged_us = -1
         """When a node last started, and when a fault last damaged or destroyed a disk."""
+        self.disk_faults = 0
         self.hinted: set[StorageKey] = set()
         """The keys for which a fallback node has ever stored a hint."""
         self.fallback_read_us: dict[StorageKey, int] = {}
         """When a fallback node was last asked for a typed key's header or one of its members."""
         self.excuses = Excuses()
+        self.contact = Contact(cluster)
         self.node_clock = FloorHistory(cluster)
         self.unproven_us: dict[int, int] = {}
         """For each partition, when one of its replicas last sent a message while unproven."""
@@ -186,6 +189,7 @@ class Watch:
     def on_damage(self) -> None:
         """A fault damages or destroys a disk."""
         self.damaged_us = self._cluster.now_us
+        self.disk_faults += 1
         self._note_single_copies()
 
     def _note_loss(self, key: StorageKey) -> None:
@@ -312,6 +316,7 @@ class Watch:
         A forwarded write's `ok` is checked here, when the coordinator sends it. By the time the
         client receives it, the key may have new replicas that are still fetching their data.
         """
+        self.contact.look()
         incarnation = self._cluster.hosts[source].incarnation
         if incarnation is not None and not incarnation.replica.is_proven:
             self._note_unproven(incarnation)
@@ -362,6 +367,7 @@ class Watch:
         request, read, at_us = self._open_requests.pop((node, session, result.id), (None, None, 0))
         if request is None:
             return
+        self.contact.on_response(at_us, request.deadline_us)
         if isinstance(request, ClientGet):
             self._cluster.passing.on_get_result(request, result)
         self._note(request.key, "answer", node, session, Answer(request.key, result))

@@ -108,12 +108,6 @@ class CleanupChecks:
         """How often a replica folded or reaped a counter, and a reaped counter was used again."""
         self._cluster = cluster
         self._keys: dict[StorageKey, _History] = {}
-        self._restored_us = -1
-
-    @property
-    def has_restored(self) -> bool:
-        """Whether a node's disk has been replaced by an old copy."""
-        return self._restored_us >= 0
 
     def track(self, key: StorageKey) -> None:
         """Apply these rules to a key."""
@@ -135,10 +129,6 @@ class CleanupChecks:
             history.removals.append(
                 _Removal(ends_us, max(ends_us + 2_000, request.deadline_us), None)
             )
-
-    def on_restore(self) -> None:
-        """Record that a node's disk is replaced by an old copy."""
-        self._restored_us = self._cluster.now_us
 
     def on_write(self, node: NodeNumber, key: StorageKey, data: bytes | None) -> None:
         """Observe a record that a node is about to store or remove."""
@@ -244,7 +234,7 @@ class CleanupChecks:
                 continue
             if self._may_return(shown.key, granted):
                 continue
-            if not (is_earlier and self._may_be_stale(shown, granted)):
+            if not (is_earlier and self._may_be_stale(shown, each, granted)):
                 return Finding("13-increment-stays", f"{describe(shown.number)} lacks {each}")
         return None
 
@@ -255,7 +245,7 @@ class CleanupChecks:
             if not is_earlier or not (kept := shown.number & increments):
                 continue
             if (
-                self._may_be_stale(shown._replace(began_us=write.began_us), granted)
+                self._may_be_stale(shown._replace(began_us=write.began_us), write, granted)
                 or self._may_return(shown.key, granted)
                 or watch.may_be_lost_since(shown.key, write.began_us, granted)
                 or (Excuse.SLOW_CLIENT_CLOCK in granted and write.may_lose)
@@ -278,19 +268,24 @@ class CleanupChecks:
         is_earlier = write.outcome == OK and write.ended_us < one.began_us
         return write.outcome != NOT_APPLIED and not is_earlier
 
-    def _may_be_stale(self, shown: _Shown, granted: Granted) -> bool:
+    def _may_be_stale(self, shown: _Shown, write: Increment | Write, granted: Granted) -> bool:
         """Return whether a call may have missed a write that was acknowledged before it."""
         cluster, watch, key = self._cluster, self._cluster.watch, shown.key
         if watch.healed_us is not None and watch.healed_us <= shown.began_us:
             return False
         unproven_us = watch.unproven_us.get(cluster.partition_of(key), -1)
         is_small = any(2 * w <= n or r + w <= n for n, r, w, _ in cluster.numbers_of(key))
-        is_sloppy = key in watch.hinted or watch.of(key).fallback_read_us >= shown.began_us
+        times, was_lost = (write.began_us, write.ended_us), watch.contact.was_lost(shown.began_us)
+        if shown.own is None:
+            is_hidden = watch.contact.may_hide(times, shown.began_us)
+        else:  # An increment does not look for hints.
+            is_hidden = watch.contact.may_be_undelivered(*times, shown.began_us)
+        is_sloppy = key in watch.hinted and (was_lost or is_hidden)
         return (
             (Excuse.SMALL_QUORUMS in granted and is_small)
             or watch.levels.has_local_calls(key)
             or (Excuse.SLOPPY_STALE_READ in granted and is_sloppy)
-            or (Excuse.EMPTY_REPLICA_ACK in granted and unproven_us >= shown.began_us)
+            or (Excuse.EMPTY_REPLICA_ACK in granted and was_lost and unproven_us >= shown.began_us)
         )
 
     def _may_return(self, key: StorageKey, granted: Granted) -> bool:
@@ -302,9 +297,10 @@ class CleanupChecks:
         grace_ms = 2 * limits.max_skew_ms + limits.cleanup_grace_ms
         if Excuse.COUNTER_CLOCK_SKEW in granted and self._cluster.watch.lag_ms > grace_ms:
             return True
-        if Excuse.COUNTER_ROLLBACK not in granted or not history.reaped:
+        if Excuse.UNDETECTED_ROLLBACK not in granted or not history.reaped:
             return False
-        return history.reaped[0][0] <= min(self._restored_us, history.requested_us)
+        restored_us = self._cluster.watch.contact.risky_restore_us
+        return history.reaped[0][0] <= min(restored_us, history.requested_us)
 
     # ---- rules for a healed cluster ------------------------------------------------------------
 

@@ -49,7 +49,9 @@ class Counters:
     world: Cluster
     added: dict[tuple[str, str], list[Added]] = field(default_factory=dict)
 
-    def add(self, client: Client, keyspace: str, key: str, *, timeout_us: int) -> Added:
+    def add(
+        self, client: Client, keyspace: str, key: str, *, at: int = 0, timeout_us: int
+    ) -> Added:
         """Increment a counter through a client, unless the key has reached `_MOST` increments."""
         known = self.added.setdefault((keyspace, key), [])
         now_us = self.world.now_us
@@ -61,7 +63,9 @@ class Counters:
         name = storage_key(keyspace, key.encode())
         one.level = self.world.watch.levels.begin(name, "", client.region)
         then = partial(self._ended, client)
-        client.add(key.encode(), one.by, keyspace=keyspace, timeout_us=timeout_us, then=then)
+        client.add(
+            key.encode(), one.by, keyspace=keyspace, at=at or None, timeout_us=timeout_us, then=then
+        )
         return one
 
     def _ended(
@@ -91,12 +95,18 @@ class Counters:
         """Return whether the answer to an increment may lack one that was acknowledged before."""
         world, watch = self.world, self.world.watch
         unproven_us = watch.unproven_us.get(world.partition_of(name), -1)
+        is_unproven = unproven_us >= one.began_us and watch.contact.was_lost(one.began_us)
+        # An increment is a write, and so does not look for the hints that a read would find.
+        is_hinted = name in watch.hinted and (
+            watch.contact.was_lost(one.began_us)
+            or watch.contact.may_be_undelivered(earlier.began_us, earlier.ended_us, one.began_us)
+        )
         is_small = any(2 * w <= n for n, _, w, _ in world.numbers_of(name))
         return (
             not watch.levels.sees(name, one.level, earlier.level)
             or (Excuse.SMALL_QUORUMS in granted and is_small)
-            or (Excuse.SLOPPY_STALE_READ in granted and name in watch.hinted)
-            or (Excuse.EMPTY_REPLICA_ACK in granted and unproven_us >= one.began_us)
+            or (Excuse.SLOPPY_STALE_READ in granted and is_hinted)
+            or (Excuse.EMPTY_REPLICA_ACK in granted and is_unproven)
             or watch.may_be_lost_since(name, earlier.began_us, granted)
         )
 

@@ -22,10 +22,14 @@ class Excuse(StrEnum):
 
     SMALL_QUORUMS = "small-quorums"
     SLOPPY_STALE_READ = "sloppy-stale-read"
+    """The nodes are out of contact during the read (tests/sim/checks/contact.py).
+
+    In contact, a read can miss a hinted write only if a disk has failed or a partition has moved
+    since. The result of an increment, and the change feed, can miss it until the hint is delivered.
+    """
     SLOW_CLIENT_CLOCK = "slow-client-clock"
     REPLACED_ON_FALLBACKS = "replaced-on-fallbacks"
-    OWN_WRITE_RETURNS = "own-write-returns"
-    """All of these conditions must hold.
+    """A session reads a value that it has itself overwritten only under all of these conditions.
 
     1. The session wrote the value with a context, and either had another operation on that key in
        flight at the time, or has used more than `session_keys` other keys since. If the session was
@@ -45,6 +49,7 @@ class Excuse(StrEnum):
     """
     PERIODIC_DURABILITY = "periodic-durability"
     EMPTY_REPLICA_ACK = "empty-replica-ack"
+    """A replica has lost an earlier write, and the nodes are out of contact during a later one."""
     ALL_COPIES_LOST = "all-copies-lost"
     FORGOTTEN_DELETE = "forgotten-delete"
     """After a tombstone is reaped, only the replicas' node clocks remember the delete.
@@ -90,13 +95,12 @@ class Excuse(StrEnum):
     that overlaps the key's DEL, such as ZINCRBY, can leave its member in place.
     """
     UNDETECTED_ROLLBACK = "undetected-rollback"
-    """A node takes part in conditional calls although it has forgotten writes that it accepted.
+    """A node serves from an old copy, because it reaches no peer that knows of its later writes.
 
-    Any peer that has seen the node run since the copy was made reports the rollback, and the node
-    then catches up first. A copy is therefore safe if it was made before the node's latest run, and
-    the node can reach all other nodes when it starts. Otherwise the keys that this node replicates
-    are affected, each from the first conditional call in which the node takes part. A plain get of
-    these keys can miss a conditional write even before that call.
+    Conditional calls on a key are affected from the first one in which the node takes part. A plain
+    get of the key can miss a conditional write even before that call. Counters and typed keys are
+    excused only if another node or a link fails before the node has caught up, or if the run has
+    a second disk fault.
     """
     LOST_DOT = "lost-dot"
     """The node clocks have a gap below one of a key's writes, so its tombstones are never reaped.
@@ -113,7 +117,6 @@ class Excuse(StrEnum):
     to 11 kB for a busy one. No command removes it, because the missing write could be an older
     value of the key, which a hint or an old disk could still bring back.
     """
-    COUNTER_ROLLBACK = "counter-rollback"
     COUNTER_CLOCK_SKEW = "counter-clock-skew"
     """A client's last increment reaches no replica or fallback node within the grace period.
 
@@ -127,7 +130,6 @@ class Excuse(StrEnum):
     if the increment has not reached all replicas when the removal runs.
     """
     TYPED_CLOCK_SKEW = "typed-clock-skew"
-    TYPED_ROLLBACK = "typed-rollback"
     LOST_LATCH = "lost-latch"
     """A replica has dropped the latches of a command that is still running.
 
@@ -147,6 +149,13 @@ class Excuse(StrEnum):
 Granted = frozenset[Excuse]
 NONE: Granted = frozenset()
 ALL: Granted = frozenset(Excuse)
+WITH_ONE_FAULT: Granted = ALL - {
+    Excuse.SLOPPY_STALE_READ, Excuse.REPLACED_ON_FALLBACKS,
+    Excuse.EMPTY_REPLICA_ACK, Excuse.FORGOTTEN_DELETE, Excuse.UNDETECTED_ROLLBACK,
+    Excuse.ALL_COPIES_LOST, Excuse.SESSION_RESET,
+    Excuse.SMALL_QUORUMS, Excuse.PERIODIC_DURABILITY, Excuse.MIXED_REPLICATION,
+}  # fmt: skip
+"""The excuses that remain with the default settings, if only one node fails at a time."""
 
 
 class Finding(NamedTuple):
@@ -164,6 +173,7 @@ class Excuses:
 
     def __init__(self) -> None:
         self.used: Counter[Excuse] = Counter()
+        self.allowed = ALL
 
     def judge(self, rule: Rule) -> Finding | None:
         """Return the violation of a rule that no excuse explains, or None.
@@ -172,9 +182,9 @@ class Excuses:
         """
         if rule(NONE) is None:
             return None
-        if (finding := rule(ALL)) is not None:
+        if (finding := rule(self.allowed)) is not None:
             return finding
-        needed = ALL
+        needed = self.allowed
         for excuse in reversed(Excuse):
             if rule(needed - {excuse}) is None:
                 needed -= {excuse}

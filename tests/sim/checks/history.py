@@ -250,7 +250,7 @@ class KeyHistory:
             return writes, self._required[count]
         return writes, reduce(Acknowledged.plus, writes, Acknowledged())
 
-    def has_lost_disk_between(self, first: Write, later: Write) -> bool:
+    def has_lost_disk_between(self, first: Write, later: Write | Touch) -> bool:
         """Return whether a replica lost data in time to acknowledge `later` without `first`."""
         return any(first.began_us < at_us <= (later.ended_us or 0) for at_us in self.losses_us)
 

@@ -346,7 +346,7 @@ class Steps:
         for version, (owners, w) in product(old.versions, needs):
             attempts = [*self._write_outcomes.dots.get(version.write_id, (version.dot,))]
             slots = sum(
-                self._has_any(owner, key, version, attempts)
+                self._has_any(node, owner, key, version, attempts)
                 or (counts_hints and self._stores.has_handed(owner, key, attempts))
                 for owner in owners
             )
@@ -374,10 +374,13 @@ class Steps:
         for version in old.versions if old is not None else ():
             owners = self._active_holders(key, node)
             targets = [owner] if owner in owners else list(owners)
-            if all(self._has_taken(target, key, version) for target in targets):
+            if all(self._has_taken(node, target, key, version) for target in targets):
                 continue
             needs = ((owners, w), self._cluster.watch.levels.near(key, node))
-            if all(sum(self._has_taken(one, key, version) for one in row) >= k for row, k in needs):
+            if all(
+                sum(self._has_taken(node, one, key, version) for one in row) >= k
+                for row, k in needs
+            ):
                 continue
             message = f"node {node} deletes its hint for node {owner}, which has not stored"
             self._fail("1-hint-kept", key, f"{message} {brief_version(version)} durably")
@@ -400,19 +403,21 @@ class Steps:
         single = all(replica.node_clock.has_seen(partition, dot) for dot in context.dots)
         return single and not replica.node_clock.lacks(partition, Context(context.vector))
 
-    def could_have_reported(self, node: NodeNumber, key: StorageKey, context: Context) -> bool:
-        """Return whether a peer may rely on a node's report that its floors cover a context.
+    def could_have_reported(
+        self, node: NodeNumber, key: StorageKey, context: Context, *, to: NodeNumber
+    ) -> bool:
+        """Return whether the peer `to` may rely on a node's report that its floors cover a context.
 
         The floors must really have covered it. The report may have been sent just before the node
         died or lost its floors. An earlier state therefore counts, but only while the node is dead,
-        a peer has not yet noticed its restart, or it is known to have lost its floors.
+        that peer has not yet noticed its restart, or it is known to have lost its floors.
         """
         hosts = self._cluster.hosts
-        transports = filter(None, (host.transport for host in hosts.values()))
+        transport = hosts[to].transport
         if not (
             hosts[node].incarnation is None
             or self.has_floor_seen(node, key, context)
-            or any(each.has_missed_end_of(node) for each in transports)
+            or (transport is not None and transport.has_missed_end_of(node))
         ):
             return False
         return self._judge.node_clock.has_ever_seen(node, key, context)
@@ -569,7 +574,7 @@ class Steps:
 
     def _check_proof(self, node: NodeNumber, key: StorageKey, old: Record) -> None:
         for owner in self._active_holders(key, node):
-            if not self.could_have_reported(owner, key, old.context):
+            if not self.could_have_reported(owner, key, old.context, to=node):
                 message = f"node {node} reaps what the floors of node {owner} do not cover:"
                 self._fail("2-reaped-with-proof", key, f"{message} {brief_context(old.context)}")
 
@@ -627,17 +632,24 @@ class Steps:
         return False
 
     def _has_any(
-        self, owner: NodeNumber, key: StorageKey, version: Version, attempts: Sequence[Dot]
+        self,
+        node: NodeNumber,
+        owner: NodeNumber,
+        key: StorageKey,
+        version: Version,
+        attempts: Sequence[Dot],
     ) -> bool:
         """Return whether a replica has any attempt of a write."""
         has_one = self._stores.has_durable(owner, key, attempts)
-        return has_one or self._has_taken(owner, key, version)
+        return has_one or self._has_taken(node, owner, key, version)
 
-    def _has_taken(self, owner: NodeNumber, key: StorageKey, version: Version) -> bool:
+    def _has_taken(
+        self, node: NodeNumber, owner: NodeNumber, key: StorageKey, version: Version
+    ) -> bool:
         if self._stores.has_durable(owner, key, [version.dot]):
             return True
         # A version that was superseded before it arrived is only in the node clock.
-        if not self.could_have_reported(owner, key, one_dot(version.dot)):
+        if not self.could_have_reported(owner, key, one_dot(version.dot), to=node):
             return False
         self._note_late(owner, key, version, self._ahead_of(key, version))
         return self._write_outcomes.is_gone(version.write_id)

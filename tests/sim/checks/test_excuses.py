@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -181,9 +182,11 @@ def test_acknowledgement_counts_after_a_handover_only_if_the_write_was_durable(s
         assert cluster.run(50_000, until=lambda: write.outcome == OK)
 
 
-def test_report_of_a_rolled_back_node_counts_only_until_its_peers_notice_the_restart(seed):
+def test_report_of_a_rolled_back_node_counts_only_until_its_recipient_notices_the_restart(seed):
     world = World(seed)
-    node, could_have_reported = world.owners[0], world.watch.steps.could_have_reported
+    node, reaper, frozen = world.owners
+    could_have_reported = partial(world.watch.steps.could_have_reported, to=reaper)
+    world.cluster.hosts[frozen].pause()
     name = struct.pack(">IQ", world.cluster.partition_of(NAME), 1)
     world.watch.node_clock.note_synced(node, {name: struct.pack("<BQ", 1, 1)})
     host = world.cluster.hosts[node]
@@ -193,6 +196,7 @@ def test_report_of_a_rolled_back_node_counts_only_until_its_peers_notice_the_res
     assert not could_have_reported(node, NAME, ctx("b1"))
     world.cluster.run(50_000)
     assert not could_have_reported(node, NAME, ctx("a1"))
+    assert could_have_reported(node, NAME, ctx("a1"), to=frozen)
 
 
 def test_correct_history_breaks_no_invariant(seed: int) -> None:
@@ -277,6 +281,7 @@ def test_a_read_with_too_small_a_quorum_may_be_stale():
 
 def test_a_sloppy_read_may_miss_only_a_write_that_waits_on_a_fallback():
     world = World(1, SLOPPY)
+    world.cluster.cut(*world.owners[:2])
     world.writes("a1")
     newer = world.writes("a2", ms=1)
     with stale_read():
@@ -289,8 +294,28 @@ def test_a_sloppy_read_may_miss_only_a_write_that_waits_on_a_fallback():
         world.reads(b"a1", seen=ctx("a1"))
 
 
+@pytest.mark.parametrize("is_lost_again", [False, True])
+def test_a_hinted_write_must_be_read_once_the_nodes_have_been_in_contact_again(is_lost_again):
+    world = World(1, SLOPPY)
+    host = world.cluster.hosts[world.owners[0]]
+    host.pause()
+    world.writes("a1", at=())
+    world.writes("a2", ms=1, at=()).used_fallback = True
+    world.cluster.run(500_000)
+    world.reads(b"a1", seen=ctx("a1"))
+    host.resume()
+    world.cluster.run(2_000_000)
+    world.watch.contact.look()
+    if is_lost_again:
+        host.pause()
+        world.cluster.run(50_000)
+    with stale_read():
+        world.reads(b"a1", seen=ctx("a1"))
+
+
 def test_a_sloppy_read_may_be_stale_only_if_it_asked_a_fallback_that_can_hold_a_hint():
     world = World(1, SLOPPY)
+    world.cluster.cut(*world.owners[:2])
     fallback = next(node for node in world.cluster.hosts if node not in world.owners)
     query = ReplicaRead(1, NAME, Instant(1 << 60), b"", is_fallback=True)
     world.writes("a1")
@@ -356,7 +381,7 @@ def test_put_replaced_on_fallbacks_may_miss_an_explicit_put_of_its_own_session(
     replace_on_a_fallback(world, "b2", seen=ctx("b1"))
     with nullcontext() if is_excused else pytest.raises(Broken, match=found):
         world.reads(b"a1", seen=ctx("a1", "b1"), client=1)
-    assert world.watch.excuses.used[Excuse.OWN_WRITE_RETURNS] == is_excused
+    assert world.watch.excuses.used[Excuse.REPLACED_ON_FALLBACKS] == is_excused
 
 
 @pytest.mark.parametrize(("put_ms", "is_excused"), [(1, True), (3, False)])
@@ -397,6 +422,7 @@ def test_replaced_write_may_return_only_as_a_late_duplicate_that_no_version_reme
 
 def test_a_lost_disk_excuses_only_the_puts_that_ended_after_the_loss():
     world = World(1)
+    world.cluster.cut(*world.owners[:2])
     world.writes("a1")
     lost_us = world.cluster.now_us
     world.writes("b1", ms=1, at=())
@@ -408,6 +434,27 @@ def test_a_lost_disk_excuses_only_the_puts_that_ended_after_the_loss():
     losses_us.append(lost_us)
     world.reads(b"a1", seen=ctx("a1", "b1", "c1"), siblings=(b"b1", b"c1"))
     assert world.watch.excuses.used == {Excuse.EMPTY_REPLICA_ACK: 1}
+
+
+def test_a_lost_disk_excuses_no_put_while_the_nodes_are_in_contact():
+    world = World(1)
+    world.cluster.run(500_000)
+    world.writes("a1")
+    world.watch.of(NAME).losses_us.append(world.cluster.now_us)
+    world.writes("b1", ms=1, at=())
+    with stale_read():
+        world.reads(b"a1", seen=ctx("a1", "b1"), siblings=(b"b1",))
+
+
+def test_a_disk_that_was_lost_before_a_write_does_not_excuse_a_missed_touch():
+    world = World(1)
+    history, cluster = world.watch.of(NAME), world.cluster
+    history.losses_us.append(cluster.now_us)
+    stamp = world.writes("a1").stamps[-1] + 1
+    history.touches.append(Touch(cluster.now_us, stamp, cluster.wall_ms + 1, OK, cluster.now_us))
+    cluster.run(50_000)
+    with pytest.raises(Broken, match="5-expired-is-gone"):
+        world.reads(b"a1", seen=ctx("a1"))
 
 
 def lose_power_everywhere(world):

@@ -13,7 +13,7 @@ from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from kvproto import kv_pb2
 from tests.sim.checks.counters import Counters
-from tests.sim.checks.excuses import Excuse
+from tests.sim.checks.excuses import WITH_ONE_FAULT, Excuse
 from tests.sim.checks.history import OK
 from tests.sim.workloads.listing import Listing
 from tests.sim.world.client import Client
@@ -37,11 +37,19 @@ SECOND_US = 1_000_000
 
 
 def test_the_page_lists_exactly_the_excuses_of_the_checker_each_with_cause_and_remedy():
-    rows = [line for line in EXCEPTIONS.splitlines() if line.startswith("| ")][1:]
+    rows = [line for line in EXCEPTIONS.splitlines() if line.startswith("| ")]
     row = re.compile(r'\| <a id="(.+)"></a>\1 \| [^|]+ \| [^|]+ \|')
-    found = [row.fullmatch(line) for line in rows if not line.endswith("** | | |")]
+    found = [row.fullmatch(line) for line in rows if not line.startswith("| exception |")]
     assert all(found)
     assert sorted(match[1] for match in found) == sorted(Excuse)
+
+
+def test_the_page_counts_its_exceptions_and_single_faults_get_none_that_needs_several():
+    groups = [re.findall(r'<a id="(.+?)">', each) for each in EXCEPTIONS.split("\n### ")[1:]]
+    assert re.findall(r"(\d+) that ", PAGE.split("\n## ")[0]) == [str(len(x)) for x in groups]
+    one, several, _ = groups
+    assert WITH_ONE_FAULT.issuperset(one)
+    assert WITH_ONE_FAULT.isdisjoint(several)
 
 
 @pytest.mark.parametrize("excuse", Excuse)

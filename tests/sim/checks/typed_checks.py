@@ -188,7 +188,7 @@ class MemberRules:
         skew_ms = world.watch.ahead_ms + world.watch.lag_ms
         if Excuse.TYPED_CLOCK_SKEW in granted and skew_ms > world.limits.max_skew_ms:
             return True
-        return Excuse.TYPED_ROLLBACK in granted and world.watch.cleanup.has_restored
+        return Excuse.UNDETECTED_ROLLBACK in granted and world.watch.contact.risky_restore_us >= 0
 
     # ---- what must be there --------------------------------------------------------------------
 

@@ -128,7 +128,7 @@ class TypedHistory:
             write.outcome == OK
             and write.ended_us <= read.began_us
             and self.world.watch.levels.sees(self.name, self._level(read), self._level(write))
-            and not self._may_be_missed(write, granted)
+            and not self._may_be_missed(write, granted, read)
             and not self._may_use_fallback(read, granted)
         )
 
@@ -141,10 +141,13 @@ class TypedHistory:
     def _level(self, command: Command) -> Level:
         return Level("", self.world.regions.get(command.node, ""))
 
-    def _may_be_missed(self, write: Command, granted: Granted) -> bool:
+    def _may_be_missed(self, write: Command, granted: Granted, read: Command | None = None) -> bool:
         world = self.world
         is_small = any(r + w <= n for n, r, w, _ in world.numbers_of(self.name))
         is_hinted = any(key.startswith(self.name) for key in world.watch.hinted)
+        if is_hinted and read is not None:
+            times = write.began_us, write.ended_us
+            is_hinted = world.watch.contact.may_hide(times, read.began_us, read.ended_us)
         return (
             world.watch.may_be_lost_since(self.name, write.began_us, granted)
             or (Excuse.SMALL_QUORUMS in granted and is_small)
@@ -154,7 +157,11 @@ class TypedHistory:
     def _may_use_fallback(self, read: Command, granted: Granted) -> bool:
         """Return whether a fallback node may have counted towards a command's read quorum."""
         read_us = self.world.watch.fallback_read_us.get(self.name, -1)
-        return Excuse.SLOPPY_STALE_READ in granted and read_us >= read.began_us
+        return (
+            Excuse.SLOPPY_STALE_READ in granted
+            and read_us >= read.began_us
+            and self.world.watch.contact.was_lost(read.began_us, read.ended_us)
+        )
 
     def fail(self, invariant: str, message: str) -> None:
         """Report a broken invariant, with the key's commands and the changes of its records."""

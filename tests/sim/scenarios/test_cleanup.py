@@ -88,7 +88,9 @@ def test_old_copy_brings_increments_back_if_no_peer_notices_it():
         stage.until_reaped()
         stage.call(stage.client(a), "count")
         host.kill()
+        stage.separate([c], [a])  # The excuse needs a second fault.
         host.restore(image)
         host.start()
+        stage.reconnect()
         stage.check()
-        assert stage.world.watch.excuses.used[Excuse.COUNTER_ROLLBACK]
+        assert stage.world.watch.excuses.used[Excuse.UNDETECTED_ROLLBACK]

@@ -19,7 +19,14 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kvnode.core.ring.topology import Durability, Keyspace, Resolve
-from tests.sim.workloads import group_plans, knobs, mishaps, rack_plans, sickness_plans
+from tests.sim.workloads import (
+    group_plans,
+    knobs,
+    mishaps,
+    rack_plans,
+    sickness_plans,
+    single_fault_plans,
+)
 from tests.sim.workloads.cleanup_plans import with_counter_cleanup
 from tests.sim.workloads.clock_plans import LIVENESS_US, split_of, with_wrong_clocks
 from tests.sim.workloads.conditional_plans import with_conditional_calls
@@ -45,7 +52,9 @@ SICKNESS_SEEDS = 70_000_000_000
 GROUP_SEEDS = 80_000_000_000
 """The first seed whose cluster has groups that split and merge."""
 RACK_SEEDS = 90_000_000_000
-"""The first seed whose cluster has racks that change. All higher seeds are such."""
+"""The first seed whose cluster has racks that change."""
+SINGLE_FAULT_SEEDS = 100_000_000_000
+"""The first seed whose plan has one fault at a time. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -139,6 +148,8 @@ def generate(
         is_usual: Keep all settings at their defaults.
         is_unsafe: Allow faults to damage every copy of a record.
     """
+    if seed >= SINGLE_FAULT_SEEDS:
+        return single_fault_plans.generate(seed, nodes)
     chance = random.Random(f"{seed} plan")
     nodes_drawn = chance.choice((3, 4, 4, 5, 5, 5, 5, 6, 7))
     nodes = nodes or nodes_drawn
@@ -200,8 +211,8 @@ def seeds_from(first: int) -> Iterator[int]:
     """Yield the seeds from `first` on, with the seeds of the other kinds of plan in between.
 
     A conditional plan follows every second seed. Plans of counter cleanup, of typed keys, of the
-    change feed, with regions, with wrong clocks, with a sick node, with groups and with racks
-    follow every eighth.
+    change feed, with regions, with wrong clocks, with a sick node, with groups, with racks and with
+    single faults follow every eighth.
     """
     for number, seed in enumerate(itertools.count(first)):
         yield seed
@@ -216,6 +227,7 @@ def seeds_from(first: int) -> Iterator[int]:
             yield SICKNESS_SEEDS + seed
             yield GROUP_SEEDS + seed
             yield RACK_SEEDS + seed
+            yield SINGLE_FAULT_SEEDS + seed
 
 
 def _setting(

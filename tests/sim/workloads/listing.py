@@ -114,6 +114,7 @@ def check_page(
     level: Level,
 ) -> None:
     """Check a page at the instant that a node returns it, raising `Broken` on a violation."""
+    world.watch.contact.on_response(began_us, request.deadline_us)
     span = request.span
     low, high = span.start, span.end
     if span.is_reverse:

@@ -160,7 +160,7 @@ class Workloads:
 
     def _incr(self, item: Operation) -> None:
         client, timeout_us = self.clients[item.client], 1_000 * item.timeout_ms
-        one = self.counters.add(client, item.keyspace, item.key, timeout_us=timeout_us)
+        one = self.counters.add(client, item.keyspace, item.key, at=item.at, timeout_us=timeout_us)
         self.calls.append((item, one))
 
     def _touch(self, item: Operation) -> None:

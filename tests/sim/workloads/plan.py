@@ -128,6 +128,8 @@ class Plan:
     """How the one node outside `core` half works in the liveness phase, instead of being down.
     See tests/sim/world/sickness.py.
     """
+    has_single_faults: bool = False
+    """Whether each fault waits for the one before; see tests/sim/world/single_faults.py."""
     is_ungrouped: bool = False
     """Whether each region starts as one group, as in a cluster that an older version created."""
     drains: bool = False
@@ -159,6 +161,8 @@ class Plan:
             del data["wrong_clocks"], data["wrong_ahead_ms"], data["wrong_restart"]
         if not self.sickness:
             del data["sickness"]
+        if not self.has_single_faults:
+            del data["has_single_faults"]
         if not self.racks:
             del data["racks"]
         if not self.is_ungrouped:

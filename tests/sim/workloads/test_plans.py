@@ -19,6 +19,7 @@ from tests.sim.workloads.generate import (
     RACK_SEEDS,
     REGION_SEEDS,
     SICKNESS_SEEDS,
+    SINGLE_FAULT_SEEDS,
     TYPED_SEEDS,
     generate,
     seeds_from,
@@ -41,6 +42,7 @@ pytestmark = pytest.mark.slow
         SICKNESS_SEEDS,
         *range(GROUP_SEEDS, GROUP_SEEDS + 7),
         RACK_SEEDS,
+        SINGLE_FAULT_SEEDS,
     ],
 )
 def test_plan_survives_a_json_round_trip(seed: int) -> None:
@@ -109,6 +111,6 @@ def test_long_run_includes_every_kind_of_plan() -> None:
     high = CONDITIONAL_SEEDS
     assert [*islice(seeds_from(7), 6)] == [7, 8, high + 8, 9, 10, high + 10]
     firsts = (high, CLEANUP_SEEDS, TYPED_SEEDS, FEED_SEEDS, REGION_SEEDS, CLOCK_SEEDS)
-    firsts += (SICKNESS_SEEDS, GROUP_SEEDS, RACK_SEEDS)
-    assert [*islice(seeds_from(7), 20)][-9:] == [first + 14 for first in firsts]
+    firsts += (SICKNESS_SEEDS, GROUP_SEEDS, RACK_SEEDS, SINGLE_FAULT_SEEDS)
+    assert [*islice(seeds_from(7), 21)][-10:] == [first + 14 for first in firsts]
     assert [*islice(seeds_from(high), 3)] == [high, high + 1, high + 2]

@@ -270,6 +270,7 @@ class Client:
         *,
         keyspace: str = "",
         ttl_ms: int = 0,
+        at: NodeNumber | None = None,
         timeout_us: int = DEADLINE_US,
         then: Callable[[str, str, int, str | None, bytes], None],
     ) -> None:
@@ -277,7 +278,7 @@ class Client:
         keyspace = keyspace or self.cluster.keyspace.name
         operation = Operation(keyspace, name_of(key), kinds.INCREMENT, by=by, ttl_ms=ttl_ms)
         report = partial(then, keyspace, key.decode(), by)
-        self._submit(operation, Adding(self, operation, report), None, timeout_us)
+        self._submit(operation, Adding(self, operation, report), at, timeout_us)
 
     def _submit(
         self, operation: Operation, waiter: Any, at: NodeNumber | None, timeout_us: int

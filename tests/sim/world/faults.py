@@ -467,12 +467,11 @@ class Faults:
     def _restore(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
         """Snapshot a node's disk now, and restore the snapshot when the fault ends.
 
-        The node restarts in between, because a rollback within one incarnation cannot be
-        distinguished from a crash.
+        The node restarts just after the snapshot, unless `restarts` is false.
         """
         host = self._world.hosts[args["node"]]
         self._images[fault.id] = host.disk.image()
-        if host.incarnation is not None:
+        if host.incarnation is not None and args.get("restarts", True):
             host.end("to be started anew")
         self._start_dead()
 

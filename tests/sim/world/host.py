@@ -453,7 +453,7 @@ class Host:
         self.disk.restore(image)
         self.is_on_copy = True
         self._trace("restore")
-        self._world.watch.cleanup.on_restore()
+        self._world.watch.contact.on_restore(self.number)
 
     def mark_unproven(self) -> None:
         """Mark the store as unproven. The node must not be running."""

@@ -224,8 +224,7 @@ def _counter_is_used_again_before_a_rollback(*, restarts):
     stage.until_reaped()
     stage.call(stage.client(a), "count")
     host.kill()
-    host.disk.restore(image)  # Unlike `host.restore`, this grants no excuse.
-    host.losses.on_store_lost()
+    host.restore(image)
     host.start()
     return stage
 

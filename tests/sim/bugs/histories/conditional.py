@@ -357,7 +357,7 @@ def record_of_another_partition_is_damaged_while_only_the_proposer_knows_a_dot()
     stage.hold(is_accept, (a,))
     assert stage.call(a, overwrite(b"y")).outcome == UNCERTAIN
     stage.allow(is_accept)
-    assert stage.call(a, DELETE).outcome == OK
+    assert stage.call(a, DELETE, timeout_ms=3_000).outcome == OK  # It awaits the retry's round.
     world.hosts[a].disk.garble(Family.RECORDS, other)
     Atlas(world, is_unsafe=False).on_damage(a, (Family.RECORDS, other))
     stage.client(a).get(names[other], at=a)

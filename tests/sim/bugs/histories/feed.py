@@ -383,7 +383,7 @@ def wiped_node_uses_a_position_again():
     a, b, _ = stage.nodes
     stage.wipe(b)
     stage.run(1)
-    stage.put(b"new", a, b)
+    stage.put(b"new", a, b, timeout_s=0.15)  # The wiped node counts after half of the timeout.
     stage.kill(a)
     stage.catch_up()
     return stage

@@ -49,6 +49,7 @@ def session_reads_from_a_stale_replica_that_has_found_a_garbled_record(stage: St
 def touch_is_forwarded_again_after_its_ttl_has_passed(stage: Stage) -> None:
     world, entry = stage.world, stage.nodes[-1]
     stage.client(entry).put(KEY, b"value", w=3)
+    stage.run(0.5)  # The nodes finish exchanging their contact reports.
     for node in stage.nodes[:3]:
         world.network.links[node, entry].holds = lambda _: True
     call = touch(stage.client(entry), KEY, 100, at=entry, wait=False)

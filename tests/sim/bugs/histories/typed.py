@@ -293,6 +293,7 @@ def item_arrives_by_a_late_hint():
     for node in (a, b, e):
         stage.world.reconnect(d, node)
     stage.run(3)
+    stage.separate((d,))  # The read would otherwise fetch the item from its hint.
     assert stage.call(a, f"LRANGE {KEY} 0 -1") == ["x"], "the history went otherwise"
     return stage
 
