@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from kvnode.cli.errors import CommandError, UsageError, nearest
 from kvnode.core.ring.availability import LostQuorums, lost_quorums
 from kvnode.core.ring.topology import Topology
-from kvproto import kv_pb2
+from kvproto import ailments, kv_pb2
 from kvproto.formatting import abridged, count, listed
 
 
@@ -40,7 +40,8 @@ def require_quorums(
         for number, each in counted.items()
     }
     unproven = {number: _unproven(topology, each) for number, each in counted.items()}
-    if not (lost := lost_quorums(topology, links, unproven)):
+    full = {number for number, each in counted.items() if _is_full(each)}
+    if not (lost := lost_quorums(topology, links, unproven, full)):
         if stopping:
             return f"every partition keeps its quorums without {listed(stopping)}"
         return "every partition has its quorums"
@@ -54,6 +55,10 @@ def require_quorums(
 def _unproven(topology: Topology, status: kv_pb2.Status) -> Sequence[int]:
     """Return a node's unproven partitions. A release before 0.5.0 reports only their number."""
     return status.unproven or range(topology.partitions if status.unproven_partitions else 0)
+
+
+def _is_full(status: kv_pb2.Status) -> bool:
+    return any(each.kind == ailments.FULL_DISK for each in status.ailments)
 
 
 def _causes(
@@ -71,6 +76,8 @@ def _causes(
         down = [peer.node for peer in status.peers if peer.state == "down"]
         if why := status.why or status.why_not_ready:
             yield f"{status.node} is not ready ({why})"
+        elif _is_full(status):
+            yield f"{status.node} has no space for writes"
         elif status.unproven_partitions:
             yield f"{status.node} is catching up"
         elif cut_off := [name for name in down if name in statuses]:

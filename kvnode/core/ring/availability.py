@@ -31,7 +31,10 @@ class LostQuorums(NamedTuple):
 
 
 def lost_quorums(
-    topology: Topology, links: Mapping[int, Collection[int]], unproven: Unproven
+    topology: Topology,
+    links: Mapping[int, Collection[int]],
+    unproven: Unproven,
+    full: Set[int] = frozenset(),
 ) -> list[LostQuorums]:
     """Return the keyspaces in which a partition cannot serve reads, writes or conditional calls.
 
@@ -39,6 +42,7 @@ def lost_quorums(
         topology: The cluster's topology.
         links: The peers that each serving node reaches. A link counts if it works both ways.
         unproven: The partitions in which each node does not count for reads.
+        full: The nodes that do not count for writes, because they have no space.
     """
     linked = {
         node: {node, *(peer for peer in peers if node in links.get(peer, ()))}
@@ -58,7 +62,7 @@ def lost_quorums(
             sides = [linked[node] for node in replicas if node in linked]
             unread = behind.get(partition, set())
             needs = (_needs(topology, partition, keyspace, scope) for scope in scopes)
-            if not (sides and all(_can_serve(sides, unread, *each) for each in needs)):
+            if not (sides and all(_can_serve(sides, unread, full, *each) for each in needs)):
                 lost.append(replicas)
         if lost:
             found.append(LostQuorums(keyspace.name, len(lost), frozenset[int]().union(*lost)))
@@ -76,5 +80,7 @@ def _needs(
     return reads, write_quorums(topology, partition, keyspace, scope)
 
 
-def _can_serve(sides: list[set[int]], unread: Set[int], reads: Quorums, writes: Quorums) -> bool:
-    return any(are_met(reads, side - unread) and are_met(writes, side) for side in sides)
+def _can_serve(
+    sides: list[set[int]], unread: Set[int], full: Set[int], reads: Quorums, writes: Quorums
+) -> bool:
+    return any(are_met(reads, side - unread) and are_met(writes, side - full) for side in sides)
