@@ -214,10 +214,13 @@ def _refuse_beside(node: str, known: Incarnation, alive: int, address: str) -> s
     )
 
 
-async def who_answers(address: str, node: NodeId, *, tls: TLS | None = None) -> int:
+async def who_answers(
+    address: str, node: NodeId, cluster_id: bytes = b"", *, tls: TLS | None = None
+) -> int:
     """Return the id of the run (incarnation) of `node` that answers at an address within 1 s, or 0.
 
     The probe uses a new connection, so that buffered data from a dead process cannot count.
+    With `cluster_id`, a node of another cluster does not count either, although its id is the same.
     """
     shown = None if tls is None else tls.of_node(node)
     try:
@@ -227,7 +230,8 @@ async def who_answers(address: str, node: NodeId, *, tls: TLS | None = None) -> 
         status = kv_pb2.Status.FromString(data)
     except (StreamEnded, DecodeError):
         return 0
-    return int(status.incarnation) if status.node == node else 0
+    is_foreign = cluster_id and status.cluster_id not in (b"", cluster_id)
+    return int(status.incarnation) if status.node == node and not is_foreign else 0
 
 
 def _words(place: str) -> str:

@@ -51,7 +51,7 @@ class PeerService:
     def __init__(self, links: InboundLinks, pump: Pump, *, tls: TLS | None = None) -> None:
         self._links = links
         self._pump = pump
-        self._who_answers: Callable[[str, NodeId], Awaitable[int]] = partial(
+        self._who_answers: Callable[[str, NodeId, bytes], Awaitable[int]] = partial(
             incarnations.who_answers, tls=tls
         )
         self.streams: dict[str, StreamMethod] = {LINK: self._link, BULK: self._bulk}
@@ -132,16 +132,16 @@ class PeerService:
         if (probe := handshake.probe) is None:
             return 0
         found = await asyncio.gather(
-            *(self._ask(each, probe.member.id) for each in probe.addresses)
+            *(self._ask(each, probe.member.id, handshake.frame.cluster) for each in probe.addresses)
         )
         rivals = (each for each in found if each not in (0, handshake.frame.hello.incarnation))
         return next(rivals, max(found))
 
-    async def _ask(self, address: str, node: NodeId) -> int:
+    async def _ask(self, address: str, node: NodeId, cluster_id: bytes) -> int:
         """Probe one address. The lookup of an abandoned name must not outlast the handshake."""
         try:
             async with asyncio.timeout(_PROBE_S):
-                return await self._who_answers(address, node)
+                return await self._who_answers(address, node, cluster_id)
         except TimeoutError:
             return 0
 

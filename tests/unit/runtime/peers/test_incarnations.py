@@ -159,11 +159,14 @@ class _Status(grpc.GenericRpcHandler):
 
 @pytest.mark.parametrize("is_sound", [True, False], ids=["status", "garbage"])
 async def test_who_answers_probes_the_address_over_a_new_connection(is_sound: bool) -> None:
-    sound = kv_pb2.Status(node="n2", incarnation=22).SerializeToString()
+    sound = kv_pb2.Status(node="n2", incarnation=22, cluster_id=b"ours").SerializeToString()
     status = _Status(sound if is_sound else b"\xff")
     async with Site() as site:
         site.server.add_generic_rpc_handlers((status,))
         address = f"127.0.0.1:{site.port}"
-        assert await incarnations.who_answers(address, NodeId("n2")) == (22 if is_sound else 0)
+        assert await incarnations.who_answers(address, NodeId("n2"), b"ours") == (
+            22 if is_sound else 0
+        )
+        assert await incarnations.who_answers(address, NodeId("n2"), b"another") == 0
         assert await incarnations.who_answers(address, NodeId("n3")) == 0
     assert await incarnations.who_answers(address, NodeId("n2")) == 0

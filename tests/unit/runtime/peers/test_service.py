@@ -354,7 +354,7 @@ def answering(site: Site, incarnation: int) -> list[tuple[str, str]]:
     """Make this incarnation answer every probe, and return the list that records the probes."""
     asked: list[tuple[str, str]] = []
 
-    async def who_answers(address: str, node: NodeId) -> int:
+    async def who_answers(address: str, node: NodeId, _cluster_id: bytes) -> int:
         asked.append((address, node))
         return incarnation
 
