@@ -286,7 +286,7 @@ class MembershipEditor:
         Raises:
             InvalidChange: Two members would have the same address.
         """
-        for number in self._moved:
+        for number in sorted(self._moved):
             if number in self._members:
                 self._require_free(self._members[number].address, number)
 

@@ -59,8 +59,9 @@ def answer_requests(host: Host, sender: int, *requests) -> Outbox:
 
 
 def traffic(cluster: Cluster) -> Counter[str]:
-    """Count the messages between different nodes by the name of their type."""
-    return Counter(type(one.message).__name__ for one in cluster.sent if one.sender != one.receiver)
+    """Count the messages between different nodes by their type, except those of a rejoin."""
+    names = (type(one.message).__name__ for one in cluster.sent if one.sender != one.receiver)
+    return Counter(name for name in names if name not in ("ContactRequest", "ContactReport"))
 
 
 def peer_clocks(host: Host) -> dict[tuple[NodeNumber, Partition], PeerClocks]:
