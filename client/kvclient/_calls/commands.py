@@ -113,12 +113,12 @@ class Pipeline:
     """
 
     def __init__(self, request: pb.CommandsRequest, *, repeat_writes: bool) -> None:
-        self._request = request
+        self.request = request
         commands = [each.arguments for each in request.commands]
-        self._is_read = [each[0].upper() in _READS for each in commands]
+        self.is_read = [each[0].upper() in _READS for each in commands]
         self._is_repeatable = [
             is_read or (repeat_writes and is_idempotent(each))
-            for each, is_read in zip(commands, self._is_read, strict=True)
+            for each, is_read in zip(commands, self.is_read, strict=True)
         ]
         self._may_have_applied = [False] * len(commands)
         self._key = commands[0][1] if commands and len(commands[0]) > 1 else b""
@@ -136,7 +136,7 @@ class Pipeline:
             may_change = False
             for address in self._addresses(cluster):
                 if cluster.is_closed:
-                    self._best = [errors.Unavailable(WAS_CLOSED) for _ in self._is_read]
+                    self._best = [errors.Unavailable(WAS_CLOSED) for _ in self.is_read]
                     return self._results(cluster)
                 results, is_answered = await self._attempt(cluster, address, deadline)
                 failures = [each for each in results if isinstance(each, KVError)]
@@ -162,6 +162,11 @@ class Pipeline:
             if not (self._is_answered or cluster.is_closed):
                 await cluster.rediscover(deadline - loop.time())
 
+    def conclude(self, cluster: ClusterConnection, results: list[Any]) -> list[Any]:
+        """Return what `run` would return if its only attempt had these results."""
+        self._note(results, is_answered=True)
+        return self._results(cluster)
+
     def is_repeatable(self, results: list[Any]) -> bool:
         """Return whether the commands that have succeeded can safely be run again."""
         pairs = zip(results, self._is_repeatable, strict=True)
@@ -174,7 +179,7 @@ class Pipeline:
             for place, result in enumerate(self._best)
             if isinstance(result, KVError) and is_lasting(str(result), waited_s, bounds)
         }
-        if not lost or not all(self._is_read):
+        if not lost or not all(self.is_read):
             return False
         self._best = [lost.get(place, result) for place, result in enumerate(self._best)]
         return True
@@ -182,7 +187,7 @@ class Pipeline:
     def _addresses(self, cluster: ClusterConnection) -> list[str]:
         """Return the nodes in the key's order of preference, but those that are failing last."""
         router = cluster.engine.router
-        keyspace = self._request.keyspace
+        keyspace = self.request.keyspace
         nodes = router.coordinators(router.partition(keyspace, self._key), keyspace)
         good: list[str] = []
         bad: list[str] = []
@@ -197,7 +202,7 @@ class Pipeline:
         self, cluster: ClusterConnection, address: str, deadline: float
     ) -> tuple[list[Any], bool]:
         """Return one node's results, and whether they come from the node itself."""
-        request, left_s = self._request, deadline - asyncio.get_running_loop().time()
+        request, left_s = self.request, deadline - asyncio.get_running_loop().time()
         router = cluster.engine.router
         request.consistency = router.consistency
         request.epoch = router.keyspace_epoch(request.keyspace)
@@ -208,14 +213,14 @@ class Pipeline:
         except Unanswered as ended:
             is_late = ended.status.code is Code.DEADLINE_EXCEEDED
             read_error = errors.Timeout if is_late else errors.Unavailable
-            return [(read_error if x else Uncertain)(str(ended)) for x in self._is_read], False
+            return [(read_error if x else Uncertain)(str(ended)) for x in self.is_read], False
         except StreamEnded as ended:
-            return [_unsent_error(address, ended) for _ in self._is_read], False
+            return [_unsent_error(address, ended) for _ in self.is_read], False
         if isinstance(response, KVError):
-            return [response for _ in self._is_read], True
+            return [response for _ in self.is_read], True
         results = [_decoded(each) for each in response.replies]
         for place, result in enumerate(results):
-            if isinstance(result, Uncertain) and self._is_read[place]:
+            if isinstance(result, Uncertain) and self.is_read[place]:
                 results[place] = errors.Unavailable(str(result))
         return results, True
 
@@ -224,7 +229,7 @@ class Pipeline:
         is_safe, is_useful = True, False
         for place, result in enumerate(results):
             has_run = not isinstance(result, KVError) or result.outcome == "uncertain"
-            self._may_have_applied[place] |= has_run and not self._is_read[place]
+            self._may_have_applied[place] |= has_run and not self.is_read[place]
             is_safe &= self._is_repeatable[place] or not has_run
             is_useful |= isinstance(result, _TRANSIENT + _LOCAL)
         should_retry = is_safe and is_useful
@@ -245,9 +250,9 @@ class Pipeline:
                 text = f"the command failed on every node that was tried: {format_replies(replies)}"
             if self._may_have_applied[place]:
                 results[place] = Uncertain(errors.MAY_HAVE_APPLIED + text, replies=replies)
-                results[place].retry_safe = is_idempotent(self._request.commands[place].arguments)
+                results[place].retry_safe = is_idempotent(self.request.commands[place].arguments)
             else:
-                outcome: errors.Outcome = None if self._is_read[place] else "not applied"
+                outcome: errors.Outcome = None if self.is_read[place] else "not applied"
                 results[place] = type(error)(text, outcome=outcome, replies=replies)
         return results
 

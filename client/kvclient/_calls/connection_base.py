@@ -6,13 +6,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 from kvclient._base.forks import ForkAware
 from kvclient._calls import large_values, validation
 from kvclient._calls.batches import BatchPart, parts_of
-from kvclient._calls.read_ahead import ReadAhead
-from kvclient._calls.scan_pages import page_of
+from kvclient._calls.read_ahead import ReadAhead, fetch_page
 from kvclient._calls.update_loop import ResultT, Steps
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
@@ -127,8 +127,7 @@ class ConnectionBase(ForkAware, ABC):
         self, request: pb.ListRequest, timeout: float | None, ahead: ReadAhead | None = None
     ) -> pb.ListResponse:
         """Return one page of a scan, or raise KVError. `ahead` also requests later pages."""
-        fetch = page_of if ahead is None else ahead.page
-        return self.call(lambda cluster, left_s: fetch(cluster, request, left_s), timeout)
+        return self.call(partial(fetch_page, request, ahead), timeout)
 
     def finish_all(
         self,

@@ -219,3 +219,10 @@ class ReadAhead:
             last.next, last.count = page.next, last.count + page.count
         else:
             span.pages.append(page)
+
+
+async def fetch_page(
+    request: pb.ListRequest, ahead: ReadAhead | None, cluster: ClusterConnection, timeout_s: float
+) -> pb.ListResponse:
+    """Return one page of a scan, through its read-ahead if it has one."""
+    return await (page_of if ahead is None else ahead.page)(cluster, request, timeout_s)

@@ -91,7 +91,7 @@ class Engine:
         self.pending: dict[int, Operation] = {}
         self.bytes_in_flight = 0
         self.connections: list[NodeConnection] = []
-        self._preparer = OperationPreparer(
+        self.preparer = OperationPreparer(
             self.router, self.clock, session=session, random_bytes=random_bytes
         )
         self._alarm = alarm
@@ -149,7 +149,7 @@ class Engine:
         if operation.kind is INCREMENT:
             self._increments.join(operation, now)
         else:
-            self._preparer.prepare(operation, self.session, now)
+            self.preparer.prepare(operation, self.session, now)
             self._attempts.begin(operation, now)
         if operation.deadline < self._sweep_at or self._poll_at == math.inf:
             self._watch(operation.deadline, now)
@@ -172,7 +172,7 @@ class Engine:
             self.pending[number] = operation
         self._next_id += len(operations)
         self.bytes_in_flight += size
-        self._preparer.prepare_all(operations, self.session, now)
+        self.preparer.prepare_all(operations, self.session, now)
         self._attempts.begin_all(operations, now)
         self._watch(deadline, now)
 
@@ -274,7 +274,7 @@ class Engine:
         operation.connection = None
         if step is NextStep.START_OVER:
             self.metrics.restamps += 1
-            operation.start_over(self._preparer.ids_of(operation.session).draw(stamp), stamp)
+            operation.start_over(self.preparer.ids_of(operation.session).draw(stamp), stamp)
         else:
             self.metrics.retries += 1
             operation.may_have_applied = True
@@ -303,7 +303,7 @@ class Engine:
         This happens if the client's state was rolled back, for example to a snapshot, so that it
         gave the put an outdated write id.
         """
-        ids = self._preparer.ids_of(operation.session)
+        ids = self.preparer.ids_of(operation.session)
         return ids.disown(operation.write_id, operation.latest)
 
     def on_refusal(
@@ -323,7 +323,7 @@ class Engine:
             owners = [owner.node for owner in self.router.owners(operation)]
             self._losses.on_refusal(operation, refusal, owners)
         elif self._has_wrong_time(operation, now):
-            self._preparer.renew_times(operation, now)
+            self.preparer.renew_times(operation, now)
         self._increments.send_waiting(now)
 
     def _has_wrong_time(self, operation: Operation, now: float) -> bool:
@@ -454,7 +454,7 @@ class Engine:
     def _restart_read(self, operation: Operation, now: float) -> None:
         """Restart a read, requiring the versions that its session has seen as of now."""
         self._assign_new_id(operation)
-        self._preparer.prepare(operation, self.session, now)
+        self.preparer.prepare(operation, self.session, now)
         operation.refused = operation.same_side = ()
         self._attempts.begin(operation, now)
 
@@ -477,8 +477,8 @@ class Engine:
         self.metrics.restamps += 1
         self._assign_new_id(operation)
         stamp = self.clock.tick(now, above=operation.newer)
-        operation.restart_write(self._preparer.ids_of(operation.session).draw(stamp), stamp)
-        self._preparer.set_expiry(operation, now)
+        operation.restart_write(self.preparer.ids_of(operation.session).draw(stamp), stamp)
+        self.preparer.set_expiry(operation, now)
         self._attempts.begin(operation, now)
 
     # ---- finishing operations ----

@@ -66,7 +66,7 @@ def test_client_restored_from_a_memory_snapshot_loses_no_put(seed: int, us: int)
     client = Client(cluster, 0)
     assert client.put(KEY, b"before").outcome == OK
     clock, then_s = client.engine.clock, client.now_s
-    memory: list[Any] = [client.engine._preparer._write_ids, clock]
+    memory: list[Any] = [client.engine.preparer._write_ids, clock]
     then = [{name: copy.copy(getattr(it, name)) for name in it.__slots__} for it in memory]
     for number in range(3):
         assert client.put(KEY, b"lost with the memory %d" % number).outcome == OK

@@ -1,0 +1,46 @@
+"""The ways in which the guarantees allow a call to fail."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class Outcome(StrEnum):
+    """What happens to the call that a round fails."""
+
+    REFUSED = "refused"
+    TIMED_OUT = "timed out"
+    APPLIED = "uncertain and applied"
+    NEVER_APPLIED = "uncertain and never applied"
+    APPLIED_LATE = "uncertain and applied at the end of the block"
+    FIRST_REFUSED = "partly failed: the first item is refused"
+    LAST_NEVER_APPLIED = "partly failed: the last item is uncertain and never applied"
+    LEASE_LOST = "the lease is lost"
+
+    @property
+    def message(self) -> str:
+        """The message of the error. Like a real one, it does not reveal an uncertain outcome."""
+        what = "the request was refused" if self is Outcome.REFUSED else "no response arrived"
+        return f"{what} (injected by each_fault)"
+
+    def of_items(self, count: int) -> list[Outcome | None]:
+        """Return the outcome of each item of a batch, with None for an item that succeeds."""
+        others = [None] * (count - 1)
+        if self is Outcome.FIRST_REFUSED:
+            return [Outcome.REFUSED, *others]
+        if self is Outcome.LAST_NEVER_APPLIED:
+            return [*others, Outcome.NEVER_APPLIED]
+        return [self] * count
+
+
+SENT = (None, Outcome.APPLIED)
+"""The outcomes of the items that reach the nodes during their call."""
+
+
+def possible_outcomes(*, is_write: bool, is_batch: bool = False) -> list[Outcome]:
+    """Return the ways in which a read or a write can fail."""
+    if not is_write:
+        return [Outcome.REFUSED, Outcome.TIMED_OUT, *[Outcome.FIRST_REFUSED] * is_batch]
+    uncertain = [Outcome.APPLIED, Outcome.NEVER_APPLIED, Outcome.APPLIED_LATE]
+    partial = [Outcome.FIRST_REFUSED, Outcome.LAST_NEVER_APPLIED] * is_batch
+    return [Outcome.REFUSED, *uncertain, *partial]
