@@ -235,18 +235,24 @@ def _departures(
 
 
 def _new_addresses(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> dict[str, str]:
-    """Return the new address of each member whose address is changed by `set`."""
+    """Return the new address of each member that does not respond there yet."""
     current = {member.id: member.address for member in known.members}
-    return {
-        wanted.id: wanted.address
+    names = {
+        wanted.address: wanted.id
         for wanted in (change.set_node for change in changes)
         if wanted.address and wanted.address != current.get(wanted.id)
     }
+    arrived = {status.node for status in _responding(names)}
+    return {node: address for address, node in names.items() if node not in arrived}
 
 
 def _running(nodes: set[str], known: kvclient.Topology) -> list[kv_pb2.Status]:
-    """Return the status of each of `nodes` that responds at its address, under its own id."""
-    names = {member.address: member.id for member in known.members if member.id in nodes}
+    """Return the status of each of `nodes` that responds at its address."""
+    return _responding({each.address: each.id for each in known.members if each.id in nodes})
+
+
+def _responding(names: dict[str, str]) -> list[kv_pb2.Status]:
+    """Return the status from each address at which the node with the given id responds."""
     try:
         statuses = admin_rpc.statuses(names)
     except CommandError:  # A lost node's unusable certificate must not prevent its removal.

@@ -222,6 +222,12 @@ def test_a_new_address_comes_with_the_steps_to_take_on_the_node(
         assert (step in error) is is_noted
 
 
+def test_an_address_at_which_the_node_already_responds_needs_no_steps(run, far):
+    alias = far.node.address.replace("127.0.0.1", "localhost")
+    status, _, error = run("plan", "set", "n1", "--address", alias, "--seeds", far.node.address)
+    assert (status, error) == (0, "")
+
+
 @pytest.mark.parametrize(
     ("words", "responder", "is_warned"),
     [
