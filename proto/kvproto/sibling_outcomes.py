@@ -11,6 +11,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from kvproto.timestamps import are_votes_counted
+from kvproto.visible_siblings import SiblingFacts, visible_siblings
 
 
 class Outcome(Enum):
@@ -42,8 +43,8 @@ def outcomes(siblings: Sequence[Contender], resolve: str) -> list[Outcome]:
     if all(one.value == siblings[0].value for one in siblings):
         return [Outcome.EQUAL] * len(siblings)
     winning = [one.value for one in siblings if one.is_returned]
-    is_absent = winning == [None]
-    if (resolve == "siblings" and not is_absent) or any(one.is_mergeable for one in siblings):
+    visible = visible_siblings(siblings, _facts_of, is_absent=winning == [None])
+    if (resolve == "siblings" and len(visible) > 1) or any(one.is_mergeable for one in siblings):
         return [Outcome.AWAITS_MERGE] * len(siblings)
     newest = max(one.timestamp for one in siblings)
 
@@ -54,6 +55,10 @@ def outcomes(siblings: Sequence[Contender], resolve: str) -> list[Outcome]:
         return Outcome.OUTDATED if is_outdated else Outcome.LOSES
 
     return [*map(outcome, siblings)]
+
+
+def _facts_of(one: Contender) -> SiblingFacts:
+    return SiblingFacts((one.timestamp, one.is_returned), one.value is None, one.is_mergeable)
 
 
 def resolve_of(rule: str) -> str:

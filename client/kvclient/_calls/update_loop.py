@@ -43,7 +43,8 @@ from kvclient.errors import (
 )
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import requested_expiry, stored_expiry
-from kvproto.mergeable import MERGE_FIRST, awaits_merge, is_mergeable
+from kvproto.mergeable import MERGE_FIRST, is_mergeable
+from kvproto.visible_siblings import facts_of_message, visible_siblings
 
 Change: TypeAlias = Callable[[bytes | None], Value | None]
 """Maps the current value (None if absent) to the new value (None to delete the key)."""
@@ -226,18 +227,9 @@ def _has_sibling(read: Operation, write_id: bytes) -> bool:
 
 
 def _siblings(read: Operation) -> list[pb.Sibling]:
-    """Return the siblings that a merge must include, newest first.
-
-    A put that arrives after a newer delete, as a hint can, is stored beside the tombstone. If the
-    delete has won, merging must not bring that value back. If `update` wrote one of the siblings,
-    all are merged, because its changes never lose a conflict.
-    """
+    """Return the siblings that a merge must include, newest first."""
     found = () if read.detail is None else read.detail.siblings
-    newest = sorted(found, key=lambda one: (one.timestamp, one.actor, one.counter), reverse=True)
-    has_update = any(awaits_merge(one.write_id, one.tombstone, one.expires_ms) for one in newest)
-    if newest and newest[0].tombstone and read.value is None and not has_update:
-        return newest[:1]
-    return newest
+    return visible_siblings(found, facts_of_message, is_absent=read.value is None)
 
 
 def _sibling_values(read: Operation) -> list[bytes | None]:

@@ -41,6 +41,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 from kvproto.large import LARGE_BYTES, with_values
 from kvproto.mergeable import awaits_merge
+from kvproto.visible_siblings import visible_values
 
 WIRE_FORMAT = 1
 _CONFIDENCES = tuple(Confidence)
@@ -373,9 +374,7 @@ def live_values(operation: Operation) -> tuple[bytes, ...]:
     is_merged = _confidence(operation.confidence) is not Confidence.SIBLINGS
     if is_merged or operation.detail is None or operation.value is None:
         return ()
-    live = [sibling for sibling in operation.detail.siblings if not sibling.tombstone]
-    live.sort(key=lambda sibling: sibling.timestamp, reverse=True)
-    values = tuple(dict.fromkeys(sibling.value for sibling in live))
+    values = visible_values(operation.detail.siblings, is_absent=False)
     return values if len(values) > 1 else ()
 
 

@@ -28,6 +28,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import partial
 from typing import NamedTuple, assert_never
 
 from kvnode.core.keys import is_member
@@ -36,6 +37,7 @@ from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.types.table import type_of
 from kvproto.mergeable import is_mergeable
 from kvproto.timestamps import are_votes_counted
+from kvproto.visible_siblings import SiblingFacts, visible_siblings
 
 EVICTION_MARK = b"\0lru"
 """The start of the write id of an eviction's tombstone, which has the evicted value's timestamp."""
@@ -103,9 +105,12 @@ def awaits_merge(record: Record, now_ms: int) -> bool:
     That is the case while a version of a mergeable write (kvproto.mergeable) has not expired. The
     other siblings stay too, because the write may not have seen the value that it was to change.
     """
-    return any(
-        is_mergeable(one.write_id) and not 0 < one.expires_ms <= now_ms for one in record.versions
-    )
+    return any(_facts_of(one, now_ms).awaits_merge for one in record.versions)
+
+
+def _facts_of(version: Version, now_ms: int) -> SiblingFacts:
+    is_kept = is_mergeable(version.write_id) and not 0 < version.expires_ms <= now_ms
+    return SiblingFacts((version.timestamp, *version.dot), version.is_absence(now_ms), is_kept)
 
 
 def is_left_to_clients(record: Record, resolve: Resolve, now_ms: int) -> bool:
@@ -115,9 +120,11 @@ def is_left_to_clients(record: Record, resolve: Resolve, now_ms: int) -> bool:
     that has expired, hides all values. Reads find the key absent, so no client would remove them.
     The record must have a conflict (`is_conflict`).
     """
-    if awaits_merge(record, now_ms):
-        return True
-    return resolve is Resolve.SIBLINGS and not _leader(record, now_ms).is_absence(now_ms)
+    if resolve is not Resolve.SIBLINGS:
+        return awaits_merge(record, now_ms)
+    facts_of = partial(_facts_of, now_ms=now_ms)
+    is_absent = _leader(record, now_ms).is_absence(now_ms)
+    return len(visible_siblings(record.versions, facts_of, is_absent=is_absent)) > 1
 
 
 def hidden_from_ms(record: Record, resolve: Resolve) -> int | None:

@@ -7,10 +7,12 @@ import asyncio
 from kvnode.core.keys import decode_key
 from kvnode.core.messages.feed import ChangeKind, ChangesResult, KeyChange
 from kvnode.core.versions.resolve import Confidence
+from kvnode.runtime.clients.codec import encode_sibling
 from kvnode.runtime.clients.lists import STEP_ROWS
 from kvnode.runtime.clients.requests import FeedRequest
 from kvproto import kv_pb2
 from kvproto.expiry import stored_expiry
+from kvproto.visible_siblings import visible_values
 
 
 def decode_changes(wire: kv_pb2.ChangesRequest) -> FeedRequest:
@@ -49,8 +51,7 @@ def _fill(message: kv_pb2.KeyChange, change: KeyChange) -> None:
     message.kind, message.value = kv_pb2.KEY_PUT, state.value or b""
     message.expires_ms = stored_expiry(state.expires_ms)
     if state.detail is not None and state.confidence == Confidence.SIBLINGS:
-        siblings = sorted(state.detail.siblings, key=lambda each: each.timestamp, reverse=True)
-        values = dict.fromkeys(each.value for each in siblings if not each.is_tombstone)
+        values = visible_values(map(encode_sibling, state.detail.siblings), is_absent=False)
         if len(values) > 1:
             message.siblings.extend(values)
             message.context = state.detail.merged or state.context
