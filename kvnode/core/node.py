@@ -191,9 +191,9 @@ class Node:
             self.runner, self.fallback, hints, limits,
             levels=self.peer_levels, is_healthy=self.coordinator.is_healthy,
         )  # fmt: skip
-        self.slices = SliceReader(self.replica, self.runner, self.hint_relay)
+        self.slices = SliceReader(self.replica, self.runner, self.hint_relay, self.latches.table)
         self.pages = ScanCoordinator(
-            self.replica, self.coordinator, self.slices, cluster_key=cluster_key
+            self.replica, self.coordinator, self.slices, self.latches, cluster_key=cluster_key
         )
         self.feed = FeedCoordinator(
             LocalRequests(self.replica, self.coordinator, self._on_page_request)

@@ -746,6 +746,7 @@ class ListResponse(_message.Message):
     IN_TOKEN_RANGE_FIELD_NUMBER: _builtins.int
     ENDS_TOKEN_RANGE_FIELD_NUMBER: _builtins.int
     THROTTLED_FIELD_NUMBER: _builtins.int
+    LATCHED_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     next: _builtins.bytes
     """The cursor for the next page, or empty after the last page. It is opaque, and valid while the keyspace exists."""
@@ -759,6 +760,8 @@ class ListResponse(_message.Message):
     """The page has reached `end_token`. Its `next` continues the scan from there."""
     throttled: _builtins.bool
     """The node serves other clients too, so request only one page at a time."""
+    latched: _builtins.bool
+    """The page is the first of a single token, and was read between two Redis commands."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]: ...
     @_builtins.property
@@ -776,10 +779,11 @@ class ListResponse(_message.Message):
         in_token_range: _builtins.bool = ...,
         ends_token_range: _builtins.bool = ...,
         throttled: _builtins.bool = ...,
+        latched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "ends_token_range", b"ends_token_range", "entries", b"entries", "failure", b"failure", "id", b"id", "in_token_range", b"in_token_range", "next", b"next", "throttled", b"throttled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "ends_token_range", b"ends_token_range", "entries", b"entries", "failure", b"failure", "id", b"id", "in_token_range", b"in_token_range", "latched", b"latched", "next", b"next", "throttled", b"throttled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

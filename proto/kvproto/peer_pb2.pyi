@@ -1826,6 +1826,7 @@ class TellSlice(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     XOR_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
+    CHANGING_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     status: _builtins.int
     """A value of ReplyStatus."""
@@ -1854,6 +1855,10 @@ class TellSlice(_message.Message):
     def record(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The encoded records, if requested."""
 
+    @_builtins.property
+    def changing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The tokens that are latched exclusively, or whose keys have just been deleted."""
+
     def __init__(
         self,
         *,
@@ -1868,10 +1873,11 @@ class TellSlice(_message.Message):
         digest: _builtins.int = ...,
         xor: _builtins.int = ...,
         behind: _builtins.bool = ...,
+        changing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "digest", b"digest", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "changing", b"changing", "digest", b"digest", "id", b"id", "key", b"key", "lasts", b"lasts", "looked", b"looked", "place", b"place", "record", b"record", "state", b"state", "status", b"status", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,6 +130,8 @@ class SliceResponse(NamedTuple):
     """
     is_behind: bool = False
     """Whether another node may hold hints for the replica, so that its response counts last."""
+    changing: tuple[int, ...] = ()
+    """The tokens that a command may be replacing (kvnode.core.requests.scan.changing_keys)."""
 
 
 def refuse_slice(request: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
@@ -158,6 +160,10 @@ class ClientList(NamedTuple):
     """The position at which a page of a keyspace ends although the scan goes on, or empty."""
     is_use: bool = True
     """Whether the read counts for the order of eviction."""
+    awaits_commands: bool = False
+    """Whether the scan waits for the Redis commands that may be replacing a key."""
+    held_latches: frozenset[int] = frozenset()
+    """The latches of the command that scans, for which the scan must not wait."""
 
 
 class ListedKey(NamedTuple):
@@ -185,6 +191,8 @@ class ListResult(NamedTuple):
     """The position at which the next page begins; empty if this is the last page."""
     is_throttled: bool = False
     """Whether the coordinator is serving other clients, and therefore slows long scans down."""
+    is_latched: bool = False
+    """Whether the page is of one key, and was read under that key's latch."""
 
 
 @dataclass(slots=True)

@@ -307,6 +307,12 @@ def expiry_of(data: bytes) -> int:
     return FOREVER if expiry == _NEVER else int.from_bytes(expiry, "little")
 
 
+def timestamp_of(data: bytes) -> int:
+    """Return the timestamp of a record that has one version."""
+    timestamp: int = META.unpack_from(data, metadata_end(data) - META.size)[2]
+    return timestamp
+
+
 def encode_pairs(context: Context) -> bytes:
     """Encode a causal context as 16-byte (actor, counter) pairs.
 

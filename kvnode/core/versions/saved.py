@@ -31,7 +31,7 @@ from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import hidden_from_ms, rule_for
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.counter import COUNTER
-from kvnode.core.versions.types.header import Header
+from kvnode.core.versions.types.header import Header, cleared_by
 from kvnode.core.versions.types.table import has_header, visible
 
 _DELETED = 1
@@ -166,6 +166,12 @@ def saved_contents(data: bytes) -> SavedContents:
     except struct.error as exc:
         raise DamagedSave("it is truncated") from exc
     return SavedContents(saved_versions(data))
+
+
+def header_of(record: bytes) -> Header:
+    """Return the header in a key's own record. A plain value hides all older members."""
+    versions, header, _ = saved_contents(record)
+    return header or Header(cleared_by(max((one.timestamp for one in versions), default=0)))
 
 
 def packed(versions: Iterable[SavedVersion]) -> bytes:

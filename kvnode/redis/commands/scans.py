@@ -35,6 +35,7 @@ from kvnode.redis.values.cursors import (
     scan_options,
 )
 from kvnode.redis.values.headers import find_keys
+from kvnode.redis.values.latching import between_commands
 from kvnode.runtime.clients.requests import Request, ScanRequest, ScanResult
 from kvnode.runtime.clock import now_us
 
@@ -71,6 +72,7 @@ class _Listing:
             session.keyspace,
             prefix=os.path.commonprefix(self._prefixes) or b"",  # noqa: RUF071 (keys, not paths)
             first_token=start << _SHIFT,
+            held_latches=frozenset(session.latches.names),
         )
         self.position = start
         """All keys before this position have been read. It may be that of another user's key."""
@@ -88,6 +90,10 @@ class _Listing:
         }
         typed = [key for key, row in rows.items() if row.key_type is not None]
         existing = yield from find_keys(self._session, typed)
+        if empty := [key for key in typed if key not in existing]:
+            # A command that replaces a key may have yet to write its members.
+            again = find_keys(self._session, empty)
+            existing |= yield from between_commands(self._session, empty, again)
         return [
             (int.from_bytes(row.key[:8]) >> _SHIFT, key)
             for key, row in rows.items()

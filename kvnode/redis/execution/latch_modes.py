@@ -9,19 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Final
 
 import mmh3
 
 from kvnode.core.requests.latches.requester import pin_of
-from kvnode.core.requests.latches.table import EXCLUSIVE, Modes
+from kvnode.core.requests.latches.table import EXCLUSIVE, READING, Modes
 from kvnode.redis.execution.table import READS, Command, Order
 from kvnode.redis.state.session import Session
 from kvproto.token import partition_of, token
 
 LATCHED_MEMBERS_MAX = 128
 """A command that writes more members than this latches its whole key."""
-READING: Final = 1
 _WHOLE_KEYS = Order.READ, Order.WRITE, Order.ALONE  # Access to enum members is slow.
 _AT_HOME, _ADD, _PUT = (Order.PUSH, Order.POP), Order.ADD, Order.PUT
 

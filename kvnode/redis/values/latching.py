@@ -10,12 +10,19 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import TypeVar
+
 from kvnode.core.requests.latches.requester import Hold, Wanted
-from kvnode.core.requests.latches.table import Modes
+from kvnode.core.requests.latches.table import READING, Modes
+from kvnode.core.requests.scan.latched_reads import NESTED_WAIT_MS
 from kvnode.redis.procedures.steps import LatchWait, Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.leases import lease_ms
+from kvproto.token import token
+
+T = TypeVar("T")
 
 LATE_WAIT_MS = 2_000
 """How long a script that has written waits for an undeclared key, before it assumes a deadlock and
@@ -110,6 +117,23 @@ def without_latches(session: Session, pause: Steps[None]) -> Steps[None]:
     wanted = _suspend_if_alone(session)
     yield from pause
     yield from take_latches(session, wanted)
+
+
+def between_commands(session: Session, keys: Iterable[bytes], read: Steps[T]) -> Steps[T]:
+    """Run a scan's read under the keys' latches, or without them if they stay busy."""
+    latches, held = session.host.node.latches, session.latches.names
+    names = (token(session.keyspace, key) for key in keys)
+    modes = {name: READING for name in names if name not in held}
+    hold = latches.acquire({session.keyspace: modes}, overtakes=bool(held))
+    try:
+        if not hold.is_granted:
+            yield LatchWait(hold, NESTED_WAIT_MS if held else session.host.limits.timeout_ms // 2)
+        result = yield from read
+    except Exception:  # A `finally` would also run when a stopped node's commands are discarded.
+        latches.release(hold)
+        raise
+    latches.release(hold)
+    return result
 
 
 def longest_wait_ms(session: Session) -> int:

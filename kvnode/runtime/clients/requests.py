@@ -157,6 +157,8 @@ class ScanRequest(NamedTuple):
     """Whether the read counts for the order of eviction."""
     epoch: int = 0
     """The oldest epoch in which a node may serve the keyspace (see `Validator.keyspace`)."""
+    held_latches: frozenset[int] = frozenset()
+    """The latches of the command that scans, for which the scan must not wait."""
 
 
 class ScanResult(NamedTuple):
@@ -179,6 +181,7 @@ class ScanResult(NamedTuple):
     """Whether the request's `end_token` was applied."""
     is_at_end_token: bool = False
     is_throttled: bool = False
+    is_latched: bool = False
 
 
 class FeedRequest(NamedTuple):

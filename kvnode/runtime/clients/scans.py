@@ -75,7 +75,8 @@ def build_scan(
     return ClientList(
         op_id, keyspace, span, what, r, limit, deadline_us, request.is_bare,
         scope=scope if validator.topology.is_multi_region else None, stop=stop,
-        is_use=request.is_use,
+        is_use=request.is_use, held_latches=request.held_latches,
+        awaits_commands=not (request.collection or span.is_entries_only),
     )  # fmt: skip
 
 
@@ -102,6 +103,7 @@ def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> Sca
         has_end_token=bool(scan.stop),
         is_at_end_token=b"" < scan.stop <= page.place,
         is_throttled=page.is_throttled,
+        is_latched=page.is_latched,
     )
 
 

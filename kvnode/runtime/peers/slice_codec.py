@@ -71,6 +71,8 @@ def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
     if response.expiries.count(FOREVER) < len(response.expiries):
         row.lasts.extend(response.expiries)
     row.record.extend(response.records)
+    if response.changing:
+        row.changing.extend(response.changing)
     row.digest, row.xor, row.behind = response.digest, response.xor, response.is_behind
 
 
@@ -106,4 +108,5 @@ def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
         row.digest,
         row.xor,
         row.behind,
+        tuple(row.changing),
     )

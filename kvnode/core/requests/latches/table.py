@@ -21,6 +21,8 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 EXCLUSIVE: Final = 0
+READING: Final = 1
+"""The mode that all readers of a key share."""
 Modes: TypeAlias = dict[int, int]
 """The mode for each latch's name."""
 
@@ -60,6 +62,11 @@ class LatchTable:
     def is_empty(self) -> bool:
         """Whether no latch is held or waited for."""
         return not (self._held or self._queues or self._equals)
+
+    def exclusive_in(self, first: int, last: int) -> tuple[int, ...]:
+        """Return the names from `first` to `last` whose latches are held exclusively."""
+        held = self._held
+        return tuple(name for name in held if first <= name <= last and held[name] == EXCLUSIVE)
 
     def request(self, request: LatchRequest) -> bool:
         """Grant a request if possible, or else queue it if it waits. Return whether it is granted.

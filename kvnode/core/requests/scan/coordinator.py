@@ -14,7 +14,7 @@ Invariants:
 - Each page is answered exactly once, before its deadline.
 - A page includes every write in its range that was acknowledged before the page was requested.
 - While the node serves other clients, only one long scan works at a time, in short steps. One that
-  waits for another region does not hold up the others.
+  waits for another region or for a latch does not hold up the others.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain, compress, filterfalse
 from operator import attrgetter
 from typing import Any
@@ -71,9 +72,12 @@ from kvnode.core.messages.scans import (
     SliceResponse,
 )
 from kvnode.core.replica.replica import Replica
+from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.internal_requests import INTERNAL
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
+from kvnode.core.requests.scan.changing_keys import changing_keys, latch_of, may_return
+from kvnode.core.requests.scan.latched_reads import LatchedReads, is_of_one_key, narrowed_to
 from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records, needs_votes
 from kvnode.core.requests.scan.page import PagePart, ScanPage
 from kvnode.core.requests.scan.slices import SliceReader
@@ -110,15 +114,22 @@ class ScanCoordinator:
     """
 
     __slots__ = (
-        "_cluster_key", "_coordinator", "_is_busy", "_now", "_out", "_pages",
+        "_cluster_key", "_coordinator", "_is_busy", "_latched", "_now", "_out", "_pages",
         "_parts", "_queued", "_reads", "_replica", "_slices",
         "_throttled_until", "_unread", "_waiting", "_wall_ms",
     )  # fmt: skip
 
     def __init__(
-        self, replica: Replica, coordinator: Coordinator, slices: SliceReader, *, cluster_key: bytes
+        self,
+        replica: Replica,
+        coordinator: Coordinator,
+        slices: SliceReader,
+        latches: Latches,
+        *,
+        cluster_key: bytes,
     ) -> None:
         self._slices = slices
+        self._latched = LatchedReads(latches, coordinator.internal, self._start_latched)
         self._replica = replica
         self._coordinator = coordinator
         self._cluster_key = cluster_key
@@ -145,13 +156,15 @@ class ScanCoordinator:
         """Return when `end` must be called next, or None if no page is in progress."""
         if self._queued and len(self._pages) < PAGES_MAX:
             return self._now
+        polls_at = self._latched.next_wake(self._now)
         if not self._pages:
-            return None  # The usual case: no scan is in progress.
+            return polls_at  # The usual case: no scan is in progress.
         # While one long scan is running a step, the waiting scans need no timer: they resume when
         # that step finishes.
         resume_at = self._throttled_until if self._waiting and not self._is_one_working() else None
         weak_until = min(filter(None, map(_WEAK_UNTIL, self._pages)), default=None)
-        return earliest(resume_at, weak_until, min(map(_ENDS_AT, chain(self._pages, self._queued))))
+        ends_at = min(map(_ENDS_AT, chain(self._pages, self._queued)))
+        return earliest(polls_at, resume_at, weak_until, ends_at)
 
     # ---- events --------------------------------------------------------------------------
 
@@ -164,6 +177,9 @@ class ScanCoordinator:
         for request in event.lists:
             if (refusal := self._refusal(request)) is not None:
                 self._send(event.session, refusal)
+            elif is_of_one_key(request):
+                then = partial(self._on_latched_page, event.session, request)
+                self._latched.add(request, self._now, then)
             elif self._queued or len(self._pages) >= PAGES_MAX:
                 self._queued[self._new_page(event.session, request)] = None
             else:
@@ -252,6 +268,7 @@ class ScanCoordinator:
         while self._waiting and not self._is_throttled(self._waiting[0]):
             self._advance(self._waiting.popleft())
         self._start_queued()
+        self._latched.advance(self._now)
 
     # ---- steps of a page -----------------------------------------------------------------
 
@@ -273,7 +290,10 @@ class ScanCoordinator:
         return self._now < self._throttled_until or self._is_one_working()
 
     def _is_one_working(self) -> bool:
-        return any(page.parts and not (page.is_small or page.is_remote) for page in self._pages)
+        return any(
+            page.parts and not (page.is_small or page.is_remote or page.latched_reads)
+            for page in self._pages
+        )
 
     def _start_step(self, page: ScanPage) -> None:
         topology, request = self._replica.topology, page.request
@@ -453,7 +473,7 @@ class ScanCoordinator:
         now_ms = 0 if request.lists_candidates else self._wall_ms
         # The replicas of 0.2.0 do not apply these two filters, so the keys must be examined here.
         is_filtered = request.span.is_entries_only or request.span.hides_members
-        if request.what is ScanDetail.COUNT and not is_filtered:
+        if request.what is ScanDetail.COUNT and not (is_filtered or part.changing):
             counted = count_agreed(responses, now_ms=now_ms)
             if counted is not None:
                 part.counted, part.place, part.rows = counted, responses[0].place, {}
@@ -542,11 +562,13 @@ class ScanCoordinator:
     # ---- keys that are read one by one ---------------------------------------------------
 
     def _read_undecided(self, page: ScanPage, part: PagePart) -> None:
-        page.trim(part)
         assert part.rows is not None
         if None in part.rows.values():
             self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
-            self._start_reads()
+        if part.changing:
+            self._read_again(page, part, changing_keys(part, page.request.what))
+        page.trim(part)
+        self._start_reads()
 
     def _start_reads(self) -> None:
         while self._unread and len(self._reads) < PAGE_READS:
@@ -580,6 +602,8 @@ class ScanCoordinator:
             else:
                 assert isinstance(result, GetResult)
                 part.take_read(key, result, page.request.what, self._wall_ms)
+                if may_return(part, key, result, self._wall_ms):
+                    self._read_again(page, part, [key])
             page.trim(part)
             self._finish_step_if_done(page)
         self._start_reads()
@@ -589,6 +613,45 @@ class ScanCoordinator:
         abandoned.
         """
         return next((page for page in self._pages if part in page.parts), None)
+
+    # ---- keys that a command may be replacing --------------------------------------------
+
+    def _read_again(self, page: ScanPage, part: PagePart, keys: Sequence[StorageKey]) -> None:
+        """Read keys under their latches, if the scan may wait for those."""
+        request, rows = page.request, part.rows
+        if not (keys and request.awaits_commands):
+            return
+        assert rows is not None
+        for key in keys:
+            if latch_of(key) not in request.held_latches:
+                then = partial(self._on_read_again, page, part, key, rows.get(key))
+                rows[key], read = None, narrowed_to(key, request)
+                page.latched_reads += 1
+                self._latched.add(read, self._now, then, lambda: part in page.parts)
+        part.rows = dict(sorted(rows.items()))
+
+    def _on_read_again(
+        self, page: ScanPage, part: PagePart, key: StorageKey, first: ListedKey | None,
+        result: ListResult | None,
+    ) -> None:  # fmt: skip
+        page.latched_reads -= 1
+        if part in page.parts and part.rows is not None and key in part.rows:
+            part.rows[key] = result.listed[0] if result and result.listed else first
+            if part.rows[key] is None:
+                del part.rows[key]
+            page.trim(part)
+            self._finish_step_if_done(page)
+
+    def _start_latched(self, request: ClientList) -> None:
+        page = self._new_page(INTERNAL, request)
+        page.is_small = True  # Commands wait for this page, so it is neither queued nor throttled.
+        self._start(page)
+
+    def _on_latched_page(self, session: int, request: ClientList, page: ListResult | None) -> None:
+        if page is None:
+            self.on_lists(ClientLists(session, [request._replace(awaits_commands=False)]))
+        else:
+            self._send(session, page)
 
     # ---- failures ------------------------------------------------------------------------
 

@@ -77,8 +77,9 @@ class PagePart:
     """The part of a page's range that lies within one partition."""
 
     __slots__ = (
-        "counted", "counts_weak", "examined", "failed", "failure", "hinted", "id", "owners",
-        "partition", "place", "quorums", "records", "requests", "responses", "rows", "span",
+        "changing", "counted", "counts_weak", "examined", "failed", "failure", "hinted", "id",
+        "owners", "partition", "place", "quorums", "records", "requests", "responses", "rows",
+        "span",
     )  # fmt: skip
 
     def __init__(self, partition: Partition, span: KeyRange, quorums: Sequence[Quorum]) -> None:
@@ -107,6 +108,8 @@ class PagePart:
         """
         self.records: Mapping[StorageKey, bytes] = {}
         """The merged records, if the scan returns whole records."""
+        self.changing: set[int] = set()
+        """The tokens that a command may be replacing, according to any response."""
         self.counted = 0
         """The number of keys that a count has found without listing them in `rows`."""
         self.place = b""
@@ -163,6 +166,7 @@ class PagePart:
         caller must then request its keys in full.
         """
         self.examined = max(self.examined, response.examined)
+        self.changing.update(response.changing)
         slice_request = self.requests[node]
         end = slice_request.span.start if slice_request.span.is_reverse else slice_request.span.end
         if slice_request.is_digest_only:
@@ -238,8 +242,8 @@ class ScanPage:
 
     __slots__ = (
         "_bytes", "_first", "_held", "_last", "_records_per_key", "_soft_end", "count", "ends_at",
-        "failure", "is_remote", "is_small", "listed", "parts", "place", "request", "session",
-        "step_began", "step_keys", "weak_until", "width",
+        "failure", "is_remote", "is_small", "latched_reads", "listed", "parts", "place", "request",
+        "session", "step_began", "step_keys", "weak_until", "width",
     )  # fmt: skip
 
     def __init__(
@@ -271,6 +275,8 @@ class ScanPage:
         then be returned.
         """
         self._soft_end = Instant(now + min(PAGE_US + _ROUND_TRIPS * round_trip_us, time_us // 2))
+        self.latched_reads = 0
+        """The number of keys that are being read again under their latches."""
         self.step_began = now
         self.step_keys = SLICE_KEYS
         """The maximum number of records that one step (round of requests) of the scan examines."""
@@ -295,7 +301,7 @@ class ScanPage:
         """Whether the page has reached the lower key limit that applies while the node serves other
         clients.
         """
-        return len(self.listed) >= PAGE_KEYS_BUSY
+        return len(self.listed) >= PAGE_KEYS_BUSY and not self.is_small
 
     @property
     def has_moved(self) -> bool:

@@ -41,6 +41,8 @@ from kvnode.core.messages.scans import KeyRange, SliceRequest, SliceResponse, re
 from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any, xor_of
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.hint_relay import HintRelay
+from kvnode.core.requests.latches.table import LatchTable
+from kvnode.core.requests.scan.changing_keys import just_deleted_tokens, latched_tokens
 from kvnode.core.requests.scan.merging import digest_of
 from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
@@ -55,9 +57,12 @@ _TOKEN_BYTES = 8
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
-    __slots__ = ("_relay", "_replica", "_runner", "_tasks")
+    __slots__ = ("_latches", "_relay", "_replica", "_runner", "_tasks")
 
-    def __init__(self, replica: Replica, runner: Runner, relay: HintRelay) -> None:
+    def __init__(
+        self, replica: Replica, runner: Runner, relay: HintRelay, latches: LatchTable
+    ) -> None:
+        self._latches = latches
         self._replica, self._runner, self._relay = replica, runner, relay
         self._tasks: TaskGroup[object] = TaskGroup(runner)
 
@@ -89,6 +94,8 @@ class SliceReader:
                 response = response._replace(xor=0)
         if was_behind or self._replica.is_behind:
             response = response._replace(is_behind=True)
+        if not _is_one_token(span) and (latched := latched_tokens(self._latches, span)):
+            response = response._replace(changing=response.changing + latched)
         self._runner.tick.out.send(peer, response, durable=is_dirty)
 
     def _is_confirmed_by_trees(self, request: SliceRequest) -> bool:
@@ -119,6 +126,8 @@ class SliceReader:
                 is_reverse=span.is_reverse, keyspace=keyspace,
             )  # fmt: skip
             step = slice_of(request, pairs, self._status(request), is_whole=is_last)
+            if keyspace and (gone := just_deleted_tokens(step, pairs, self._runner.tick.wall_ms)):
+                step = step._replace(changing=gone)
             result = step if result is None else _joined(result, step)
             place, limit = step.place, request.limit - step.examined
             if not (place and limit > 0 and place == _position_after(pairs[-1][0], span)):
@@ -152,6 +161,7 @@ def _joined(first: SliceResponse, second: SliceResponse) -> SliceResponse:
         second.place,
         first.examined + second.examined,
         xor=first.xor ^ second.xor,
+        changing=first.changing + second.changing,
     )
 
 
