@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
 from typing import Never, TypeVar, overload
 
 from kvclient._api.async_caching import AsyncCaching
@@ -16,6 +17,7 @@ from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_scan_iterators import AsyncListing, RowT, is_whole
 from kvclient._calls.batches import BatchResults
+from kvclient._calls.listed_values import replacing_value
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.update_loop import (
@@ -541,6 +543,9 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         except MultipleValues as error:
             error.key, error.collection = entry.key, self._collection or None
             raise
+        if value is None and not self._collection:
+            again = partial(replacing_value, self._name, entry.key)
+            return await self._connection.call(again, timeout)
         return value
 
     async def _count_of(

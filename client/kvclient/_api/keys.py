@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Never, TypeVar, overload
 
 from kvclient._api.caching import Caching
@@ -16,6 +17,7 @@ from kvclient._base.advice import hide_catch_alls, wrong_put
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import BatchResults
+from kvclient._calls.listed_values import replacing_value
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_iterators import Listing, RowT, is_whole
 from kvclient._calls.scan_position import ScanPosition, Watch
@@ -542,6 +544,9 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         except MultipleValues as error:
             error.key, error.collection = entry.key, self._collection or None
             raise
+        if value is None and not self._collection:
+            again = partial(replacing_value, self._name, entry.key)
+            return self._connection.call(again, timeout)
         return value
 
     def _count_of(self, request: pb.ListRequest, timeout: float | None, watch: Watch | None) -> int:

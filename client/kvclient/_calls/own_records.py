@@ -27,24 +27,30 @@ class OwnRecords:
         self._is_possible: bool | None = None
         """Whether the cluster serves such scans to this user, once that is known."""
 
+    def request_for(self, key: bytes) -> pb.ListRequest:
+        """Return the scan of a key's own record and members. Nodes latch its first page."""
+        request = validation.listing(self._keyspace, pb.LIST_RECORDS, None, prefix=key)
+        request.first_token = token(self._keyspace, key)
+        request.end_token = (request.first_token + 1) % _TOKENS
+        return request
+
     async def read(self, key: bytes, cluster: ClusterConnection, timeout_s: float) -> bytes | None:
         """Return a key's record, which is empty if it has none, or raise KVError.
 
         The result is None if a node is too old to limit a scan to one token, or if the user may
         not read the whole keyspace, which every scan of records requires.
         """
-        request = validation.listing(self._keyspace, pb.LIST_RECORDS, None, prefix=key)
+        request = self.request_for(key)
         request.limit = 1
         if self._is_possible is None:
-            request.end_token = 1
+            probe = self.request_for(key)
+            probe.limit, probe.first_token, probe.end_token = 1, 0, 1
             try:
-                self._is_possible = (await page_of(cluster, request, timeout_s)).in_token_range
+                self._is_possible = (await page_of(cluster, probe, timeout_s)).in_token_range
             except PermissionDenied:
                 self._is_possible = False
         if not self._is_possible:
             return None
-        request.first_token = token(self._keyspace, key)
-        request.end_token = (request.first_token + 1) % _TOKENS
         while True:
             page = await page_of(cluster, request, timeout_s)
             for row in page.entries:

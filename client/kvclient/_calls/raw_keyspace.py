@@ -17,6 +17,7 @@ from kvclient._calls import large_values, validation
 from kvclient._calls import responses as answers
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.commands import Pipeline, request_of
+from kvclient._calls.listed_values import replacing_value
 from kvclient._calls.own_records import OwnRecords
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_pages import restore_page
@@ -92,7 +93,10 @@ class RawKeyspace:
         await self._connection.finish(operation, None, None, as_stored=True)
         steps = large_values.pieces_of(operation, self._connection.topology)
         require_merged(operation)
-        return None if steps is None else self._connection.stream_pieces(steps, None)
+        if steps is not None:
+            return self._connection.stream_pieces(steps, None)
+        value = await self._connection.call(partial(replacing_value, self._name, key), None)
+        return None if value is None else _one_piece(value)
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
         """Store bytes as given, even if they begin with the prefix reserved for large values."""
@@ -108,16 +112,15 @@ class RawKeyspace:
                 for record in page:
                     yield record
 
-    async def saved_pages(self, collection: bytes = b"") -> AsyncGenerator[list[SavedRecord], None]:
-        """Yield every record, including tombstones, from r replicas and in a stable order. With
-        `collection`, yield only its entries and members.
+    async def saved_pages(self) -> AsyncGenerator[list[SavedRecord], None]:
+        """Yield every record, including tombstones, from r replicas and in a stable order.
 
         Later pages are fetched while the caller consumes the current one.
 
         Raises:
             KVError: A page could not be read.
         """
-        request = validation.listing(self._name, pb.LIST_RECORDS, None, collection=collection)
+        request = validation.listing(self._name, pb.LIST_RECORDS, None)
         ahead = ReadAhead()
         try:
             while True:
@@ -135,6 +138,18 @@ class RawKeyspace:
     async def own_record(self, key: bytes, /) -> bytes | None:
         """Return the record that is stored under a key itself, as `OwnRecords.read` does."""
         return await self._connection.call(partial(self._own_records.read, key), None)
+
+    async def key_page(self, key: bytes, cursor: bytes, /) -> tuple[list[SavedRecord], bytes, bool]:
+        """Return a page of one key's records, the next cursor, and whether the page was latched.
+
+        This requires a cluster in which `own_record` has a result.
+        """
+        request = self._own_records.request_for(key)
+        request.cursor = cursor
+        page = await self._connection.page(request, None)
+        rows = [row for row in page.entries if (row.collection or row.key) == key]
+        records = [SavedRecord(row.collection, row.key, row.value) for row in rows]
+        return records, b"" if page.ends_token_range else page.next, page.latched
 
     async def await_commands(self, key: bytes, /) -> bool:
         """Wait for the Redis commands that are changing a key, and return whether that worked."""
@@ -210,3 +225,7 @@ class RawKeyspace:
             missing = ", ".join(reply.node for reply in failed)
             text = f"could not restore the conflict log on {missing}: unreachable or out of space"
             raise Unavailable(text, outcome="uncertain", replies=failed)
+
+
+async def _one_piece(value: bytes) -> AsyncIterator[bytes]:
+    yield value

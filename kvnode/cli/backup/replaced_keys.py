@@ -6,9 +6,8 @@ second read of the header, the backup would hold the deleted members together wi
 That read costs a request, so it is made only for keys that take long to read: those that reach the
 end of a page, and the large ones. Their records wait in a spool until then.
 
-A scan takes no latches, so it can also pass a key after a transaction or RENAME has deleted it, and
-before that command has written the new members. A key that has just been deleted is therefore read
-again once its commands have ended.
+A key that has just been deleted is always read again, because a transaction or RENAME may have been
+writing its new members during the scan. kvnode.cli.data.whole_keys makes these reads.
 """
 
 from __future__ import annotations
@@ -20,13 +19,12 @@ from itertools import groupby
 from typing import NamedTuple, Protocol
 
 from kvclient._calls.raw_keyspace import SavedRecord
-from kvnode.cli.backup.typed_keys import header_of
 from kvnode.cli.data.spool import Spool
+from kvnode.cli.data.whole_keys import KeyChanged, KeyPage, is_replaced, read_whole_async
 from kvnode.core.constants import SLICE_BUSY
-from kvnode.core.versions.saved import is_saved_header, saved_contents
+from kvnode.core.versions.saved import header_of, is_saved_header, saved_contents
 from kvproto.timestamps import ms_of_hlc
 
-_ATTEMPTS = 5
 _RECENT_S = 10
 """A command that has deleted a key this recently may still be writing the key's new members."""
 
@@ -34,14 +32,36 @@ _RECENT_S = 10
 class RecordSource(Protocol):
     """A keyspace whose records can be read in their backup encoding."""
 
-    def saved_pages(self, collection: bytes = b"") -> AsyncGenerator[list[SavedRecord], None]:
-        """Yield the pages of all records, or of a collection's entries and members."""
+    def saved_pages(self) -> AsyncGenerator[list[SavedRecord], None]:
+        """Yield the pages of all records."""
 
     async def own_record(self, key: bytes, /) -> bytes | None:
         """Return the record under a key itself, or None if the nodes are too old for that."""
 
+    async def key_page(self, key: bytes, cursor: bytes, /) -> tuple[list[SavedRecord], bytes, bool]:
+        """Return a page of one key's records, the next cursor, and whether the page was latched."""
+
     async def await_commands(self, key: bytes, /) -> bool:
         """Wait for the Redis commands that are changing a key, and return whether that worked."""
+
+
+class _KeyRecords(NamedTuple):
+    """The records of one key, as a `KeySource`."""
+
+    source: RecordSource
+    key: bytes
+
+    async def own_record(self) -> bytes | None:
+        return await self.source.own_record(self.key)
+
+    async def page(self, cursor: bytes | None) -> KeyPage[SavedRecord]:
+        page = KeyPage(*await self.source.key_page(self.key, cursor or b""))
+        if cursor or page.is_latched:
+            return page
+        # The node is older than 0.6.0, or it has not got the latch.
+        if not await self.source.await_commands(self.key):
+            raise KeyChanged
+        return KeyPage(*await self.source.key_page(self.key, b""))
 
 
 class _HeldKey(NamedTuple):
@@ -82,14 +102,6 @@ async def unmixed_records(
                 yield record
 
 
-def is_replaced(before: bytes, after: bytes) -> bool:
-    """Return whether a key has lost all its members between two reads of its own record."""
-    if not (before and after):
-        return before != after
-    now_ms = time.time_ns() // 1_000_000
-    return header_of(before).watermark(now_ms) != header_of(after).watermark(now_ms)
-
-
 def _runs(page: list[SavedRecord]) -> Iterator[list[SavedRecord]]:
     """Divide a page into the records of each key."""
     return (list(run) for _, run in groupby(page, lambda each: each.collection or each.key))
@@ -120,17 +132,6 @@ async def _verified(
     after = await source.own_record(key)
     if after is None or not (held.is_just_deleted or is_replaced(own.versions, after)):
         return spool
-    for _ in range(_ATTEMPTS):
-        before = after
-        has_waited = await source.await_commands(key)
-        # Those commands may also have set the key's type and expiry.
-        current = await source.own_record(key)
-        spool.clear()
-        spool.add([own._replace(versions=current)] if current else [])
-        async for page in source.saved_pages(key):
-            spool.add(page)
-        after = await source.own_record(key) or b""
-        if has_waited and not is_replaced(before, after):
-            return spool
-    on_unstable(key)
+    if not await read_whole_async(_KeyRecords(source, key), spool):
+        on_unstable(key)
     return spool

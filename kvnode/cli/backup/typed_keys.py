@@ -20,13 +20,14 @@ from contextlib import aclosing
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.segments import is_member
 from kvnode.core.versions.saved import (
+    header_of,
     is_saved_header,
     packed,
     packed_member,
     saved_contents,
     saved_versions,
 )
-from kvnode.core.versions.types.header import Header, cleared_by
+from kvnode.core.versions.types.header import Header
 from kvnode.redis.typed.zsets.layout import INDEX, INDEX_END, entry_of
 from kvproto.typed_keys import MEMBER_MARK, KeyType, type_of_member
 
@@ -56,12 +57,6 @@ def _own_record(record: SavedRecord) -> SavedRecord | None:
     if versions:
         return record._replace(versions=packed(versions))
     return record if header is not None and header.type_at(0) else None
-
-
-def header_of(record: bytes) -> Header:
-    """Return the header in a key's own record. A plain value hides all older members."""
-    versions, header, _ = saved_contents(record)
-    return header or Header(cleared_by(max((one.timestamp for one in versions), default=0)))
 
 
 def _member(record: SavedRecord, header: Header) -> Iterator[SavedRecord]:

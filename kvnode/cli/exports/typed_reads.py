@@ -11,14 +11,13 @@ pages wait in a temporary file, so that the output has no rows of a failed attem
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
 import kvclient
 from kvclient._routing.outages import QuorumLost
-from kvnode.cli.backup.replaced_keys import is_replaced
 from kvnode.cli.data.spool import Spool
+from kvnode.cli.data.whole_keys import KeyChanged, KeyPage, read_whole
 from kvnode.cli.exports.rows import Missing, Row
 from kvproto.typed_keys import KeyType
 
@@ -26,14 +25,9 @@ _KEYS_AT_ONCE = 32
 _PAGE_MEMBERS = 1_000
 _LIST_PAGE_ITEMS = 65_536
 """A list has large pages, because pops and pushes can shift its items only between two commands."""
-_ATTEMPTS = 3
 _TYPES = {each.word: each for each in KeyType}
 _REDIS_TYPES = _TYPES | {"zset": KeyType.SORTED_SET}
 _SCANS = {KeyType.HASH: "HSCAN", KeyType.SET: "SSCAN", KeyType.SORTED_SET: "ZSCAN"}
-
-
-class _Changed(Exception):
-    """The key has changed so that the pages that were read do not fit together."""
 
 
 class _Page(NamedTuple):
@@ -128,57 +122,51 @@ def _rows_of_key(
         if following is None:
             yield from rows
             return
-    key, key_type = first.key, first.key_type
-    for _ in range(_ATTEMPTS):
-        try:
-            yield from _spooled(_pages_of_key(keyspace, key, key_type, timeout_s))
-        except (_Changed, kvclient.WrongType):
-            (word,) = keyspace.run_commands([("TYPE", key)], timeout=timeout_s)
-            key_type = _REDIS_TYPES.get(word)
-        else:
-            return
-    yield Missing(key, "it kept changing while it was read: pause its writers, or take a backup")
-
-
-def _pages_of_key(
-    keyspace: kvclient.Keyspace, key: bytes, key_type: KeyType | None, timeout_s: float
-) -> Iterator[list[Row]]:
-    """Yield the rows of each page of a key, from its start.
-
-    Raises:
-        _Changed: The key has been deleted or replaced, or the items of a list have shifted.
-        WrongType: The key has another type.
-    """
-    own_record = partial(keyspace._own_record, key, timeout_s)  # noqa: SLF001
-    before = own_record()
-    (expiry,) = keyspace.run_commands([("PEXPIRETIME", key)], timeout=timeout_s)
-    if expiry == -2:
-        return
-    is_list, overlap = key_type is KeyType.LIST, None
-    page: _Page | None = _Page(key, key_type, _LIST_PAGE_ITEMS if is_list else _PAGE_MEMBERS)
-    while page is not None:
-        page, reply = _fetch(keyspace, page, timeout_s)
-        if is_list:
-            if page.start and reply[:1] != overlap:
-                raise _Changed
-            overlap = reply[-1:]
-        rows, following = page.parse(reply, max(0, expiry))
-        if page.start and following is None:
-            if before is not None and is_replaced(before, own_record() or b""):
-                raise _Changed
-            # An empty last page can also mean that the key has expired, which changes no record.
-            if not rows and keyspace.run_commands([("EXISTS", key)], timeout=timeout_s) == [0]:
-                raise _Changed
-        yield rows
-        page = following
-
-
-def _spooled(pages: Iterable[list[Row]]) -> Iterator[Row]:
-    """Yield the rows of all pages, but only after the last page has been read."""
     with Spool[Row]() as spool:
-        for rows in pages:
-            spool.add(rows)
-        yield from spool
+        if read_whole(_KeyRows(keyspace, first.key, first.key_type, timeout_s), spool):
+            yield from spool
+        else:
+            why = "it kept changing while it was read: pause its writers, or take a backup"
+            yield Missing(first.key, why)
+
+
+class _KeyRows:
+    """The rows of one key, as a `KeySource`."""
+
+    def __init__(
+        self, keyspace: kvclient.Keyspace, key: bytes, key_type: KeyType | None, timeout_s: float
+    ) -> None:
+        self._keyspace, self._key, self._type, self._timeout_s = keyspace, key, key_type, timeout_s
+        self._expiry = 0
+        self._overlap: list[bytes] = []
+
+    def own_record(self) -> bytes | None:
+        return self._keyspace._own_record(self._key, self._timeout_s)  # noqa: SLF001
+
+    def page(self, page: _Page | None) -> KeyPage[Row]:
+        is_list = self._type is KeyType.LIST
+        if page is None:
+            self._expiry = self._run("PEXPIRETIME")
+            page = _Page(self._key, self._type, _LIST_PAGE_ITEMS if is_list else _PAGE_MEMBERS)
+        if self._expiry == -2:
+            return KeyPage([])
+        try:
+            page, reply = _fetch(self._keyspace, page, self._timeout_s)
+        except kvclient.WrongType:
+            self._type = _REDIS_TYPES.get(self._run("TYPE"))
+            raise KeyChanged from None
+        if is_list:
+            if page.start and reply[:1] != self._overlap:
+                raise KeyChanged
+            self._overlap = reply[-1:]
+        rows, following = page.parse(reply, max(0, self._expiry))
+        # An empty last page can also mean that the key has expired, which changes no record.
+        if page.start and not (rows or following or self._run("EXISTS")):
+            raise KeyChanged
+        return KeyPage(rows, following)
+
+    def _run(self, command: str) -> Any:
+        return self._keyspace.run_commands([(command, self._key)], timeout=self._timeout_s)[0]
 
 
 def _fetch(keyspace: kvclient.Keyspace, page: _Page, timeout_s: float) -> tuple[_Page, Any]:

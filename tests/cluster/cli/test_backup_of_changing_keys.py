@@ -11,6 +11,7 @@ from kvnode.cli.backup import replaced_keys
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.segments import is_member
+from kvnode.cli.data import whole_keys
 from kvnode.cli.main import main
 from kvnode.core.constants import PAGE_BYTES
 from kvnode.core.versions.saved import saved_contents
@@ -54,20 +55,28 @@ def backup(cluster, key, change, *, times=1, on_unstable=pytest.fail):
         # A scan with read-ahead would have its next page before the change.
         async with kvclient.AsyncClient(cluster.seeds, timeout=60) as db:
             stored, page_of = db.stored(), db._connection.page
-            db._connection.page = lambda request, timeout, ahead: page_of(request, timeout)
-            pages = stored.saved_pages
+            db._connection.page = lambda request, timeout, ahead=None: page_of(request, timeout)
+            pages, key_page = stored.saved_pages, stored.key_page
 
-            async def disturbed(collection=b""):
+            async def disturb():
                 nonlocal scans
-                scans += collection in (b"", key)
-                is_due = scans <= times
-                async for page in pages(collection):
-                    if is_due and any(key in (each.collection, each.key) for each in page):
-                        is_due = False
-                        await db.run_commands(change)
+                scans += 1
+                if scans <= times:
+                    await db.run_commands(change)
+
+            async def disturbed_pages():
+                async for page in pages():
+                    if not scans and any(key in (each.collection, each.key) for each in page):
+                        await disturb()
                     yield page
 
-            stored.saved_pages = disturbed
+            async def disturbed_key_page(name, cursor):
+                page = await key_page(name, cursor)
+                if name == key and not cursor:
+                    await disturb()
+                return page
+
+            stored.saved_pages, stored.key_page = disturbed_pages, disturbed_key_page
             return [each async for each in with_all_parts(stored, on_unstable)]
 
     values = [
@@ -110,7 +119,8 @@ def test_a_hash_that_is_replaced_during_every_read_is_reported(cluster, key):
 
 
 def test_a_backup_with_such_a_hash_warns_and_is_marked(cluster, key, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(replaced_keys, "is_replaced", lambda before, after: True)
+    for module in (replaced_keys, whole_keys):
+        monkeypatch.setattr(module, "is_replaced", lambda before, after: True)
     assert main(["backup", str(tmp_path), "--seeds", cluster.seeds, "--timeout", "60"]) == 0
     assert key.decode() in capsys.readouterr().err
     folder = BackupFolder(tmp_path)

@@ -1,0 +1,23 @@
+"""Reads a key that a scan has listed, but that the following get has found absent.
+
+A get takes no latch, so it can come between the writes with which a transaction replaces a key.
+The Redis command GET waits for that transaction.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvclient._calls.commands import Pipeline, request_of
+
+if TYPE_CHECKING:
+    from kvclient._transport.cluster_connection import ClusterConnection
+
+
+async def replacing_value(
+    keyspace: str, key: bytes, cluster: ClusterConnection, timeout_s: float
+) -> bytes | None:
+    """Return the key's new value. If the command fails, the key counts as absent, as it was."""
+    pipeline = Pipeline(request_of(keyspace, [("GET", key)]), repeat_writes=False)
+    (reply,) = await pipeline.run(cluster, timeout_s)
+    return reply if isinstance(reply, bytes) else None
