@@ -7,12 +7,23 @@ may bring that value back, so nodes, backups, the client and the tools all apply
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
-from kvproto.kv_pb2 import Sibling
 from kvproto.mergeable import awaits_merge
 
 T = TypeVar("T")
+
+
+class ReportedSibling(Protocol):
+    """The message `Sibling` of kv.proto, which the core must not import."""
+
+    actor: int
+    counter: int
+    timestamp: int
+    value: bytes
+    tombstone: bool
+    expires_ms: int
+    write_id: bytes
 
 
 class SiblingFacts(NamedTuple):
@@ -41,13 +52,13 @@ def visible_siblings(
     return newest
 
 
-def facts_of_message(one: Sibling) -> SiblingFacts:
+def facts_of_message(one: ReportedSibling) -> SiblingFacts:
     """Describe a sibling that a node has reported."""
     is_kept = awaits_merge(one.write_id, one.tombstone, one.expires_ms)
     return SiblingFacts((one.timestamp, one.actor, one.counter), one.tombstone, is_kept)
 
 
-def visible_values(siblings: Iterable[Sibling], *, is_absent: bool) -> tuple[bytes, ...]:
+def visible_values(siblings: Iterable[ReportedSibling], *, is_absent: bool) -> tuple[bytes, ...]:
     """Return the distinct values of the visible siblings, newest first."""
     visible = visible_siblings(siblings, facts_of_message, is_absent=is_absent)
     return tuple(dict.fromkeys(one.value for one in visible if not one.tombstone))

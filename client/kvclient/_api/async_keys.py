@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Never, TypeVar, overload
 
@@ -29,7 +30,7 @@ from kvclient._calls.update_loop import (
     updated,
 )
 from kvclient._calls.validation import Items, Key, Value
-from kvclient.errors import MultipleValues, Uncertain, unrepeatable
+from kvclient.errors import MultipleValues, Uncertain, WrongType, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
@@ -545,7 +546,8 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
             raise
         if value is None and not self._collection:
             again = partial(replacing_value, self._name, entry.key)
-            return await self._connection.call(again, timeout)
+            with suppress(WrongType):
+                return await self._connection.call(again, timeout)
         return value
 
     async def _count_of(

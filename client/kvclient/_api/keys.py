@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Never, TypeVar, overload
 
@@ -30,7 +31,7 @@ from kvclient._calls.update_loop import (
     updated,
 )
 from kvclient._calls.validation import Items, Key, Value
-from kvclient.errors import MultipleValues, Uncertain, unrepeatable
+from kvclient.errors import MultipleValues, Uncertain, WrongType, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
@@ -546,7 +547,8 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             raise
         if value is None and not self._collection:
             again = partial(replacing_value, self._name, entry.key)
-            return self._connection.call(again, timeout)
+            with suppress(WrongType):
+                return self._connection.call(again, timeout)
         return value
 
     def _count_of(self, request: pb.ListRequest, timeout: float | None, watch: Watch | None) -> int:

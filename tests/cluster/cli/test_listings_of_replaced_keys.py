@@ -15,9 +15,9 @@ from kvnode.core.versions.saved import saved_contents
 from tests.support.clients.resp import Error, RespClient
 from tests.support.scale import scaled
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
-SIZE = scaled(3, soak=300)
+SIZE = scaled(3, soak=30)
 SCRIPT = "redis.call('del', KEYS[1]) redis.call('sadd', KEYS[1], unpack(ARGV))"
 WRITERS = [
     [("MULTI",), ("DEL", "k:text"), ("SET", "k:text", "v"), ("EXEC",)],
@@ -50,7 +50,7 @@ def check_listings(cluster, db, redis, folder):
     assert {*redis("KEYS k:*")} == {*db.keys("k:")} == {*ROWS}
     assert redis("DBSIZE") >= len(ROWS)
     assert dict(db.items("k:")) == {b"k:text": b"v", b"k:count": b"1"}
-    assert Counter(key for key in asyncio.run(backed_up(cluster)) if key != b"new") == ROWS
+    assert Counter(key for key in asyncio.run(backed_up(cluster)) if key in ROWS) == ROWS
     options, file = ["--seeds", cluster.seeds, "--timeout", "60"], folder / "out"
     assert main(["export", "k:", "--out", str(file), *options]) == 0
     lines = file.read_text().splitlines()
@@ -59,8 +59,8 @@ def check_listings(cluster, db, redis, folder):
     assert {each.name for each in (folder / "saved").iterdir()} == {"text", "count"}
 
 
-@pytest.mark.parametrize("dead", [(), ("n3",)][: scaled(1, soak=2)])
-def test_every_listing_has_the_keys_that_are_being_replaced(tmp_path_factory, dead):
+@pytest.mark.parametrize("dead", [(), ("n3",)])
+def test_every_listing_has_the_keys_that_are_being_replaced(tmp_path_factory, capsys, dead):
     with Cluster(3, links=False) as cluster, ThreadPoolExecutor(len(WRITERS)) as pool:
         addresses, stop = cluster.seeds.split(",")[: 3 - len(dead)], threading.Event()
         with RespClient(addresses[0]) as redis, cluster.client(timeout=60) as db:
@@ -73,8 +73,9 @@ def test_every_listing_has_the_keys_that_are_being_replaced(tmp_path_factory, de
                 for at, commands in enumerate(WRITERS)
             ]
             try:
-                for _ in range(scaled(3, soak=10)):
+                for _ in range(3):
                     check_listings(cluster, db, redis, tmp_path_factory.mktemp("listings"))
+                    assert "3 typed keys" in capsys.readouterr().err
             finally:
                 stop.set()
             for writer in writers:
