@@ -422,6 +422,7 @@ def python_page() -> Blocks:
     yield "## kvclient.testing"
     yield "[Chaos testing](../use/chaos.md) shows how to test a program against a real cluster."
     yield from class_blocks(kvclient.testing.Cluster, {})
+    yield from class_blocks(kvclient.testing.Route, {})
     yield from class_blocks(kvclient.testing.Coordinator, {})
 
 

@@ -29,8 +29,15 @@ from kvproto.address import PORT_MAX, read_address
 VARIABLE: Final = "KVNODE_URL"
 DEFAULT_PORT: Final = 7001
 _PREFIX = "kvnode://"
-_OPTIONS = ("tls", "timeout", "region", "failover", "consistency")
+_OPTIONS = ("tls", "timeout", "region", "failover", "consistency", "nodes")
 _FORM = "kvnode://[user[:password]@]host:port[,host:port][/keyspace][?option=value]"
+
+
+class ForwardedSeeds(tuple[str, ...]):  # noqa: SLOT001 (a tuple's subclass can have no slots)
+    """Seeds that are forwarded ports, and replace the addresses that their nodes advertise."""
+
+    address_of: dict[str, str]
+    """The seeds by node id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +75,7 @@ def from_environment() -> str:
 def format_url(seeds: Iterable[str], **options: str | None) -> str:
     """Return the URL with these seeds, and with the options that are not None."""
     given = {name: value for name, value in options.items() if value is not None}
-    query = "?" + urlencode(given, safe="/", quote_via=quote) if given else ""
+    query = "?" + urlencode(given, safe="/,", quote_via=quote) if given else ""
     return _PREFIX + ",".join(seeds).replace("%", "%25") + query
 
 
@@ -118,13 +125,23 @@ def _read_url(text: str) -> ClusterURL:
     if "/" in (path := path.removesuffix("/")):
         raise ValueError(f"the URL's path must be one keyspace, with / written as %2F: {_FORM}")
     numbered = enumerate(map(str.strip, hosts.split(",")), 1)
+    seeds = _distinct(_host(host, number) for number, host in numbered if host)
+    options = _options(query)
     return ClusterURL(
-        _distinct(_host(host, number) for number, host in numbered if host),
+        _forwarded(seeds, options.pop("nodes")) if "nodes" in options else seeds,
         keyspace=_decoded(path, "keyspace") or None,
         user=_decoded(user, "user") or None,
         password=_decoded(password, "password") or None,
-        **_options(query),
+        **options,
     )
+
+
+def _forwarded(seeds: tuple[str, ...], nodes: tuple[str, ...]) -> ForwardedSeeds:
+    if not len(seeds) == len(nodes) == len(set(nodes) - {""}):
+        raise ValueError("the option nodes in the URL must list a different node id for each host")
+    forwarded = ForwardedSeeds(seeds)
+    forwarded.address_of = dict(zip(nodes, seeds, strict=True))
+    return forwarded
 
 
 def _host(text: str, number: int) -> str:
@@ -170,4 +187,4 @@ def _option_value(name: str, text: str) -> object:
         raise ValueError("the option consistency in the URL must be local, global or each")
     if name == "tls" and text.lower() in ("true", "false", "1", "0"):
         raise ValueError("the option tls in the URL must be the directory of the certificates")
-    return tuple(map(str.strip, text.split(","))) if name == "failover" else text
+    return tuple(map(str.strip, text.split(","))) if name in ("failover", "nodes") else text

@@ -44,8 +44,8 @@ class AsyncClient(
         seeds: The addresses of one or more nodes: "host:port", a comma-separated list, or an
             iterable. The client discovers the other nodes. It can also be a URL such as
             "kvnode://user:password@host1:7001,host2:7001/keyspace?tls=certs&timeout=2", with the
-            options `tls`, `timeout`, `region`, `failover` and `consistency`. The other arguments
-            override the URL. Defaults to KVNODE_URL, which is ignored if seeds are given.
+            options `tls`, `timeout`, `region`, `failover`, `consistency` and `nodes`. The other
+            arguments override the URL. Defaults to KVNODE_URL, which is ignored if seeds are given.
         keyspace: The keyspace on which the client's own methods operate.
         timeout: The default timeout of each call, in seconds.
         session: A token from `session.export()` to resume that session, None for a new session, or

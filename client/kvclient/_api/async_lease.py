@@ -38,6 +38,7 @@ from types import TracebackType
 from typing import Self
 
 from kvclient._api.background import AsyncRepeater, async_sleep
+from kvclient._base import observers
 from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Name
 from kvclient._calls import conditions, validation
@@ -138,6 +139,8 @@ class AsyncLease:
         self._pid = os.getpid()
         self._is_used = self._is_held = self._is_lost = False
         self._renewer: AsyncRepeater | None = None
+        for observe in observers.of_leases:
+            observe(self)
 
     @property
     def token(self) -> int:

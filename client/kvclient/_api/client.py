@@ -18,6 +18,7 @@ from kvclient._admin.convergence_api import ConvergenceApi
 from kvclient._admin.status_api import StatusApi
 from kvclient._admin.users_api import UsersApi
 from kvclient._api.keyspace import SessionClient
+from kvclient._base import observers
 from kvclient._calls.client_settings import (
     OMITTED_FAILOVER,
     OMITTED_KEYSPACE,
@@ -44,8 +45,8 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
         seeds: The addresses of one or more nodes: "host:port", a comma-separated list, or an
             iterable. The client discovers the other nodes. It can also be a URL such as
             "kvnode://user:password@host1:7001,host2:7001/keyspace?tls=certs&timeout=2", with the
-            options `tls`, `timeout`, `region`, `failover` and `consistency`. The other arguments
-            override the URL. Defaults to KVNODE_URL, which is ignored if seeds are given.
+            options `tls`, `timeout`, `region`, `failover`, `consistency` and `nodes`. The other
+            arguments override the URL. Defaults to KVNODE_URL, which is ignored if seeds are given.
         keyspace: The keyspace on which the client's own methods operate.
         timeout: The default timeout of each call, in seconds.
         session: A token from `session.export()` to resume that session, None for a new session, or
@@ -94,6 +95,8 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
             failover=failover,
             consistency=consistency,
         )
+        for observe in observers.of_clients:
+            observe(settings.seeds)
         own_session = make_session(session, bounds)
         connection = Connection(
             settings.seeds,

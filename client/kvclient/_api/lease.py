@@ -40,6 +40,7 @@ from types import TracebackType
 from typing import Self
 
 from kvclient._api.background import Repeater, sleep
+from kvclient._base import observers
 from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Name
 from kvclient._calls import conditions, validation
@@ -140,6 +141,8 @@ class Lease:
         self._pid = os.getpid()
         self._is_used = self._is_held = self._is_lost = False
         self._renewer: Repeater | None = None
+        for observe in observers.of_leases:
+            observe(self)
 
     @property
     def token(self) -> int:

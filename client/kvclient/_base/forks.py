@@ -72,7 +72,8 @@ def leave(*things: object) -> None:
     _left.extend(things)
 
 
-def _living() -> list[ForkAware]:
+def living() -> list[ForkAware]:
+    """Return the registered objects that still exist."""
     # Iterate over a copy, because other threads may add to the set.
     found = [reference() for reference in list(_survivors)]
     return [each for each in found if each is not None]
@@ -81,7 +82,7 @@ def _living() -> list[ForkAware]:
 def _before() -> None:
     notice_fork()
     _forking.acquire()
-    for each in _living():
+    for each in living():
         each.pause()
         _paused.append(each)
 
@@ -97,7 +98,7 @@ def _in_child() -> None:
     global _forking, _pid  # noqa: PLW0603
     _forking = threading.RLock()
     _paused.clear()
-    for each in _living():
+    for each in living():
         each.renew()
     _pid = os.getpid()
 

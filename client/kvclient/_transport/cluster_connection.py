@@ -34,7 +34,7 @@ from kvclient._transport.discovery import POLL_S, Discovery
 from kvclient._transport.loop_thread import CLOSED
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.region_monitor import RegionMonitor
-from kvclient._transport.topology_codec import status_of, topology_of
+from kvclient._transport.topology_codec import as_reached, status_of, topology_of
 from kvclient._transport.unary import Request, UnaryCaller, first_answer
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import Unavailable
@@ -142,6 +142,7 @@ class ClusterConnection:
         topology, status, address = await self._first(
             self.seeds, self.unary.seed_info, timeout_s, retries=True
         )
+        topology = as_reached(topology, self.seeds)
         known = topology_of(topology)
         is_seed_cut_off = 2 * sum(each.state != "up" for each in status.peers) >= len(known.members)
         of_seeds = await self._seed_regions(known, {address: status.node}, deadline)
@@ -245,7 +246,7 @@ class ClusterConnection:
         if self.is_closed:
             return
         try:
-            topology = topology_of(message)
+            topology = topology_of(as_reached(message, self.seeds))
         except ValueError as error:
             log.warning("topology_refused", extra={"epoch": message.epoch, "reason": str(error)})
             return

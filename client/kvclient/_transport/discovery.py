@@ -24,6 +24,7 @@ from typing import Any, Protocol
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient._routing.router import Topology
+from kvclient._transport.topology_codec import as_reached
 from kvclient._transport.unary import UnaryCaller, first_answer
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError
@@ -127,7 +128,7 @@ class Discovery:
         found = await cluster.unary.call(address, "GetTopology", request, pb.Topology, timeout_s)
         if found.cluster_id != cluster.topology.cluster_id:
             raise StreamEnded(Code.PERMISSION_DENIED, "the node belongs to another cluster")
-        return found
+        return as_reached(found, cluster.seeds)
 
     async def _fetch_from_any(self, timeout_s: float) -> None:
         cluster = self._cluster

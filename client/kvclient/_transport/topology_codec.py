@@ -5,7 +5,19 @@ from __future__ import annotations
 from kvclient._routing.router import DEFAULT_REGION, KeyspaceSettings, Member, Region, Topology
 from kvclient.results import Status
 from kvproto import kv_pb2 as pb
+from kvproto.url import ForwardedSeeds
 from kvproto.usage import node_usage
+
+
+def as_reached(message: pb.Topology, seeds: tuple[str, ...]) -> pb.Topology:
+    """Return a topology with the addresses at which a client with these seeds reaches the nodes."""
+    if not isinstance(seeds, ForwardedSeeds):
+        return message
+    translated = pb.Topology()
+    translated.CopyFrom(message)
+    for member in translated.members:
+        member.address = seeds.address_of.get(member.id, member.address)
+    return translated
 
 
 def topology_of(message: pb.Topology) -> Topology:

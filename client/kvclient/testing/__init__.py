@@ -16,6 +16,7 @@ fixture is in `kvclient.testing.fixture`. See docs/use/chaos.md.
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.coordinator import Coordinator
 from kvclient.testing.files import KitError
+from kvclient.testing.routes import Route
 from kvclient.testing.shapes import SHAPES, Flow, flows_cut
 
-__all__ = ["SHAPES", "Cluster", "Coordinator", "Flow", "KitError", "flows_cut"]
+__all__ = ["SHAPES", "Cluster", "Coordinator", "Flow", "KitError", "Route", "flows_cut"]

@@ -8,8 +8,8 @@ Invariants:
   for the consequences, such as other nodes noticing a failure.
 - Nodes are never restarted automatically, and only processes that this object started are touched.
 
-Network faults affect only the links between nodes: clients connect to nodes directly. See
-docs/use/chaos.md.
+The network faults of `Cluster` affect the links between nodes, and those of a `Route` affect
+clients. See docs/use/chaos.md.
 """
 
 from __future__ import annotations
@@ -29,17 +29,20 @@ from urllib.parse import quote
 
 from kvclient._api.async_client import AsyncClient
 from kvclient._api.client import Client
+from kvclient._calls.validation import Key, key_bytes
 from kvclient._routing.regions import ANY_REGION
+from kvclient._transport.topology_codec import topology_of
 from kvclient.errors import KVError
-from kvclient.testing import changing
-from kvclient.testing.certificates import make_certificates, use
+from kvclient.testing import changing, node_calls, resetting
+from kvclient.testing.awaitables import awaitable
+from kvclient.testing.certificates import make_certificates
 from kvclient.testing.coordinator import Coordinator
+from kvclient.testing.environment import use
 from kvclient.testing.files import (
-    CLOCK_OFFSET,
+    CERTS,
     NEWCOMERS,
     SETTINGS,
     STALLED_MS,
-    SYNC_DELAY,
     KitError,
     NodeFiles,
     in_memory,
@@ -47,8 +50,10 @@ from kvclient.testing.files import (
     with_regions,
 )
 from kvclient.testing.links import Links
+from kvclient.testing.node_faults import NodeFaults
 from kvclient.testing.ports import Ports
-from kvclient.testing.process import END_S, NodeProcess, command_found, figure, until
+from kvclient.testing.process import END_S, NodeProcess, command_found, figure, responsive, until
+from kvclient.testing.routes import Route, Routes
 from kvclient.testing.shapes import (
     ALL_REGIONS,
     Flow,
@@ -60,6 +65,7 @@ from kvclient.testing.shapes import (
     region_delays,
 )
 from kvproto.tls import usual
+from kvproto.token import partition_of, token
 
 NODES_MAX = 50
 READY_S = 60.0
@@ -67,13 +73,14 @@ READY_S = 60.0
 while.
 """
 _STATUS_S = 2.0
+_HEARTBEAT_MS = 200
 _ENDINGS = (SIGKILL, SIGTERM)
 
 
 class Cluster:
     """A cluster of `kvnode` processes on loopback ports, for one test or run.
 
-    Use it as a context manager. Methods identify nodes by id ("n1", "n2", ...), and raise KitError
+    Use it in `with` or `async with`. Methods identify nodes by id ("n1", ...), and raise KitError
     for an unknown id or if the cluster has not been opened. Times are in seconds unless a name ends
     in `_ms`. Leaving the block issues a RuntimeWarning, with the end of the node's log, for each
     unexpected exit of a node that no KitError has reported.
@@ -142,6 +149,8 @@ class Cluster:
         self._directory: Path | None = None
         self._links: Links | None = None
         self._ports: Ports | None = None
+        self._routes: Routes | None = None
+        self._faults = NodeFaults(self._nodes)
 
     # ---- lifecycle ----
 
@@ -167,6 +176,21 @@ class Cluster:
             return  # An interrupted restart makes a node that was killed look as if it had crashed.
         for crash in chain.from_iterable(crashes):
             warnings.warn(crash, RuntimeWarning, stacklevel=2)
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await awaitable(self.__enter__)()
+        except asyncio.CancelledError:
+            self.close()
+            raise
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await awaitable(self.__exit__)(kind, error, trace)
 
     def open(self) -> None:
         """Create the cluster's directory and links without starting any node.
@@ -194,7 +218,8 @@ class Cluster:
         )
         if self._is_secured:
             make_certificates(self._command, self._directory, files.values())
-        self._restore_certs = use(self._directory if self._is_secured else None)
+        self._restore_certs = use(certs=self._certs)
+        self._routes = Routes(files, self._certs)
         tls = usual()
         for name in everyone:
             command = self._serve(files, name)
@@ -226,6 +251,9 @@ class Cluster:
         self._restore_certs()
         if self._directory is not None and self._given is None:
             shutil.rmtree(self._directory, ignore_errors=True)
+        if self._routes is not None:
+            self._routes.close()
+            self._routes = None
         if self._links is not None:
             self._links.close()
         if self._ports is not None:
@@ -243,6 +271,54 @@ class Cluster:
                 words += ["--peer", f"{peer.id}={self._relay.open((name, peer.id), peer.port)}"]
         return [*self._command, *words]
 
+    # ---- reuse ----
+
+    def reset(self, timeout_s: float = READY_S) -> None:
+        """Call `undo_faults` and `empty`, and wait until every node is healthy.
+
+        Changes of members, keyspaces and users stay, and so does the time that `advance` has added.
+
+        Args:
+            timeout_s: The maximum time to wait for each node to start, and for all to be healthy.
+
+        Raises:
+            KitError: A node exits, or the timeout passed.
+        """
+        self.undo_faults(timeout_s)
+        resetting.empty_when_healthy(responsive(self._nodes), timeout_s)
+
+    def undo_faults(self, timeout_s: float = READY_S) -> None:
+        """Undo every fault and start the stopped members, but keep the data.
+
+        A node that has exited unexpectedly causes a RuntimeWarning.
+
+        Args:
+            timeout_s: The maximum time to wait for each node to start.
+
+        Raises:
+            KitError: A node exits, or is not ready in time.
+        """
+        self._open_routes.reset()
+        self._relay.cut([])
+        self._slowed_ms.clear()
+        self._region_delays_ms = {ALL_REGIONS: self._region_delays_ms[ALL_REGIONS]}
+        self._apply_delays()
+        for name in self.running:
+            self.resume(name)
+        self._faults.clear(self._heartbeat_s())
+        self.revive(*(name for name in self._nodes if self.pid(name) is None), timeout_s=timeout_s)
+        for node in self._nodes.values():
+            for crash in node.report_crashes():
+                warnings.warn(crash, RuntimeWarning, stacklevel=2)
+
+    def empty(self) -> None:
+        """Delete all data of all keyspaces, including locks. Open clients remain usable.
+
+        Raises:
+            KitError: No majority of the nodes is running and connected.
+        """
+        resetting.empty(responsive(self._nodes))
+
     # ---- addresses, logs and clients ----
 
     @property
@@ -256,6 +332,39 @@ class Cluster:
     def seeds(self) -> str:
         """The comma-separated addresses of the initial nodes, for use as a client's seeds."""
         return ",".join(self.node(name).address for name in self.ids)
+
+    @property
+    def url(self) -> str:
+        """The URL for an application's client or for KVNODE_URL. It is that of `route()`."""
+        return self.route().url
+
+    def route(self, name: str = "default") -> Route:
+        """Return a network path for clients, which has its own URL and its own faults.
+
+        Args:
+            name: Any name but a node's. The same name returns the same route.
+        """
+        return self._open_routes.get(name, next(iter(self.regions), None))
+
+    def replicas_of(self, key: Key, keyspace: str = "default") -> tuple[str, ...]:
+        """Return the ids of a key's replicas, in the order of its preference list.
+
+        Args:
+            key: The key, or the name of a collection.
+            keyspace: The key's keyspace.
+
+        Raises:
+            KitError: The keyspace does not exist, or no node responds.
+        """
+        topology = topology_of(node_calls.newest_topology(responsive(self._nodes)))
+        if keyspace not in topology.keyspaces:
+            raise KitError(
+                f"unknown keyspace {keyspace!r}; the keyspaces are: {', '.join(topology.keyspaces)}"
+            )
+        partition = partition_of(token(keyspace, key_bytes(key)), topology.partition_bits)
+        numbers = topology.walks[partition][: topology.keyspaces[keyspace].n]
+        ids = {member.number: member.id for member in topology.members}
+        return tuple(ids[number] for number in numbers if number in ids)
 
     @property
     def running(self) -> tuple[str, ...]:
@@ -386,17 +495,11 @@ class Cluster:
         for node in nodes:
             node.signal(signal)
         for node, pid in zip(nodes, pids, strict=True) if signal in _ENDINGS else ():
-            end_s = END_S + self._drain_s() if signal == SIGTERM else END_S
+            end_s = END_S + self._limit_s("drain_ms", 0) if signal == SIGTERM else END_S
             if not node.wait(end_s):
                 raise KitError(f"{node.files.id} is still running {end_s} s after signal {signal}")
             if pid is not None:
                 self._relay.forget(pid)
-
-    def _drain_s(self) -> float:
-        """Return the nodes' graceful shutdown timeout (`drain_ms`) in seconds, or 0 if the settings
-        do not set it.
-        """
-        return float(tomllib.loads(self._settings).get("limits", {}).get("drain_ms", 0)) / 1_000
 
     def restart(self, *names: str) -> None:
         """Stop nodes gracefully, start them again, and wait until they are ready.
@@ -540,13 +643,14 @@ class Cluster:
         self._relay.cut([self._flow(*flow) for flow in flows])
 
     def heal(self) -> None:
-        """Undo all partitions and cuts. The affected connections are reset, and the nodes
-        reconnect.
+        """Undo all partitions and cuts, including those of routes. The affected connections are
+        reset, and the nodes reconnect.
 
         Raises:
             KitError: The cluster was created with `links=False`.
         """
         self.cut_flows([])
+        self._open_routes.heal()
 
     def slow(self, where: str | Flow, delay_ms: float) -> None:
         """Add latency to the traffic between nodes. If several delays apply, the longest is used.
@@ -618,6 +722,25 @@ class Cluster:
 
     # ---- clocks and disks ------------------------------------------------------------------------
 
+    def advance(self, seconds: float) -> None:
+        """Move the cluster's time forward, and wait until the running nodes use the new time.
+
+        TTLs and leases run out as if the application had been suspended for that long. Timeouts and
+        this machine's clock are not affected.
+
+        Args:
+            seconds: The time to skip.
+
+        Raises:
+            ValueError: The time is negative, or the total exceeds 20 years.
+            KitError: No node responds, or the nodes do not agree on the new time.
+        """
+        self._faults.advance(seconds, self._heartbeat_s())
+
+    def time(self) -> float:
+        """Return the cluster's time in seconds since 1970, including what `advance` has added."""
+        return self._faults.now_ms() / 1_000
+
     def skew(self, name: str, offset_ms: float) -> None:
         """Offset a node's wall clock. The node applies this within 0.1 s.
 
@@ -625,7 +748,7 @@ class Cluster:
             name: The node's id.
             offset_ms: How far the clock is ahead, or behind if negative. 0 removes the offset.
         """
-        self.node(name).suffer(CLOCK_OFFSET, offset_ms)
+        self._faults.skew(self.node(name), offset_ms)
 
     def slow_disk(self, name: str, delay_ms: float) -> None:
         """Delay every sync of a node's write-ahead log. The node applies this within 0.1 s.
@@ -634,7 +757,7 @@ class Cluster:
             name: The node's id.
             delay_ms: The delay per sync. 0 removes it.
         """
-        self.node(name).suffer(SYNC_DELAY, delay_ms)
+        self._faults.slow_disk(self.node(name), delay_ms)
 
     def stall_disk(self, name: str) -> None:
         """Keep every sync of a node's write-ahead log from ending, until `slow_disk(name, 0)`.
@@ -644,7 +767,38 @@ class Cluster:
         """
         self.slow_disk(name, STALLED_MS)
 
+    # ---- awaitable forms ----
+
+    async_start = awaitable(start)
+    async_revive = awaitable(revive)
+    async_kill = awaitable(kill)
+    async_restart = awaitable(restart)
+    async_pause = awaitable(pause)
+    async_wipe = awaitable(wipe)
+    async_wait_linked = awaitable(wait_linked)
+    async_reset = awaitable(reset)
+    async_undo_faults = awaitable(undo_faults)
+    async_empty = awaitable(empty)
+    async_advance = awaitable(advance)
+
     # ---- helpers ----
+
+    @property
+    def _certs(self) -> Path | None:
+        return self.directory.absolute() / CERTS if self._is_secured else None
+
+    @property
+    def _open_routes(self) -> Routes:
+        if self._routes is None:
+            raise KitError("this cluster is not open: use `with`")
+        return self._routes
+
+    def _limit_s(self, name: str, default_ms: float) -> float:
+        """Return a duration from the `[limits]` of the settings, in seconds."""
+        return float(tomllib.loads(self._settings).get("limits", {}).get(name, default_ms)) / 1_000
+
+    def _heartbeat_s(self) -> float:
+        return self._limit_s("heartbeat_ms", _HEARTBEAT_MS)
 
     @property
     def _relay(self) -> Links:

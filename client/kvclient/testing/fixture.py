@@ -7,23 +7,31 @@
             kvcluster.kill("n2")
             assert db.get("k") == b"v"
 
-Each test gets its own cluster, of 3 nodes by default. The marker takes the arguments of `Cluster`.
-The cluster is always cleaned up, and the report of a failed test shows the end of each node's log.
-A node that dies by itself causes a warning, even if the test passes.
+`kvcluster` gives each test its own cluster, of 3 nodes by default. The marker takes the arguments
+of `Cluster`. `shared_kvcluster` is one cluster per process, which is reset for each test, and which
+KVNODE_URL names from the moment that this plugin is loaded.
 
-This is the only module of the client that imports pytest.
+Clusters are always cleaned up, and the report of a failed test shows the end of each node's log.
+A node that dies by itself causes a warning, even if the test passes.
 """
 
 from __future__ import annotations
 
+import tomllib
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 
 import pytest
 
+from kvclient.testing import open_clients
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.probes import lacks
+from kvclient.testing.shared import SharedCluster
+from kvproto.url import from_environment, read_url
 
 _CLUSTER = pytest.StashKey[Cluster]()
+_SHARED = pytest.StashKey[SharedCluster]()
+_SETTING = "shared_kvcluster"
 _LOG_TAIL = 4_000
 _MARKER = "kvcluster(nodes=3, **options): the arguments of Cluster for the kvcluster fixture"
 
@@ -41,6 +49,34 @@ def requires(*needs: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(bool(missing), reason=missing or "nothing is missing")
 
 
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    """Point the environment to the shared cluster. No other hook runs before conftest.py does."""
+    parser.addini(_SETTING, "the arguments of the shared Cluster in TOML, or off", default="")
+    config = pluginmanager.get_plugin("pytestconfig")
+    assert isinstance(config, pytest.Config)
+    try:
+        if (setting := config.getini(_SETTING)) == "off":
+            return
+        _refuse_earlier_clients()
+        config.stash[_SHARED] = shared = SharedCluster(tomllib.loads(setting))
+    except (TypeError, ValueError) as error:
+        raise pytest.UsageError(
+            f"the setting {_SETTING} must be arguments of Cluster, such as `nodes = 5`: {error}"
+        ) from error
+    config.add_cleanup(shared.close)
+
+
+def _refuse_earlier_clients() -> None:
+    with suppress(ValueError):  # Without a valid URL, no client has used it.
+        seeds = read_url(from_environment()).seeds
+        if open_clients.any_with(seeds):
+            raise pytest.UsageError(
+                "a client was created from KVNODE_URL before kvnode's plugin was loaded, so the "
+                f"tests would use that cluster: run pytest with `-p {__name__}`, or set "
+                f"`{_SETTING} = off` if they are meant to"
+            )
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Register the `kvcluster` marker."""
     config.addinivalue_line("markers", _MARKER)
@@ -54,6 +90,35 @@ def kvcluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     with Cluster(*(mark.args if mark else ()), **options) as cluster:
         request.node.stash[_CLUSTER] = cluster
         yield cluster
+
+
+@pytest.fixture
+def shared_kvcluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """Provide the `Cluster` that KVNODE_URL names. It is healthy and empty when the test begins."""
+    if _SHARED not in request.config.stash:
+        pytest.fail(f"there is no shared cluster, because {_SETTING} is set to off", pytrace=False)
+    if request.node.get_closest_marker("kvcluster") and "kvcluster" not in request.fixturenames:
+        pytest.fail(
+            "the kvcluster marker cannot change the shared cluster: use the kvcluster fixture, or "
+            f"put the arguments into the pytest setting {_SETTING}",
+            pytrace=False,
+        )
+    cluster = request.node.stash[_CLUSTER] = request.config.stash[_SHARED].for_next_test()
+    yield cluster
+    cluster.undo_faults()  # Fixtures with a wider scope may use the cluster before the next reset.
+
+
+@pytest.fixture(autouse=True)
+def _reset_shared_kvcluster_first(request: pytest.FixtureRequest) -> None:
+    """Reset the cluster before a test's other fixtures store data in it."""
+    if "shared_kvcluster" in request.fixturenames:
+        request.getfixturevalue("shared_kvcluster")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Start the shared cluster before any fixture, such as one that starts the application."""
+    if "shared_kvcluster" in getattr(item, "fixturenames", ()) and _SHARED in item.config.stash:
+        item.config.stash[_SHARED].started()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -40,18 +40,21 @@ class _RelayCommands(ABC):
         """The one-way links, as (sender, receiver), that are currently blocked."""
         return tuple(self._cut)
 
-    def open(self, flow: Flow, port: int, host: str = "127.0.0.1") -> str:
+    def open(
+        self, flow: Flow, port: int, host: str = "127.0.0.1", *, connections: int | None = None
+    ) -> str:
         """Open a link from one node to another.
 
         Args:
             flow: The ids of the connecting node and of the target node.
             port: The port on which the target listens.
             host: The target's host.
+            connections: The most connections of the link. The default is enough for a node.
 
         Returns:
             The address that the connecting node must use for the target.
         """
-        answer = self._order(do="link", name=flow, host=host, port=port)
+        answer = self._order(do="link", name=flow, host=host, port=port, connections=connections)
         return f"127.0.0.1:{answer['port']}"
 
     def cut(self, flows: Iterable[Flow]) -> None:

@@ -92,7 +92,7 @@ class NodeProcess:
             environment: Additional environment variables.
             tls: The credentials for the node's HTTP port, if it uses TLS.
         """
-        self._tls = tls
+        self.tls = tls
         self.files = files
         self.is_paused = False
         self.standing: Standing = "inside"
@@ -207,6 +207,12 @@ class NodeProcess:
         is_new = self._has_crashed and self.exit_status != 0 and not self._is_exit_reported
         return self._earlier_crashes + ([self._describe_exit()] if is_new else [])
 
+    def report_crashes(self) -> list[str]:
+        """Return the `unreported_crashes`, which then count as reported."""
+        crashes, self._earlier_crashes = self.unreported_crashes(), []
+        self._is_exit_reported |= self._has_crashed
+        return crashes
+
     def page(self, path: str) -> str:
         """Return the body of the page at `path` on the node's HTTP port.
 
@@ -312,9 +318,9 @@ class NodeProcess:
             connection.close()
 
     def _connection(self, host: str, port: int, timeout_s: float) -> http.client.HTTPConnection:
-        if self._tls is None:
+        if self.tls is None:
             return http.client.HTTPConnection(host, port, timeout=timeout_s)
-        context = self._tls.context()
+        context = self.tls.context()
         return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=context)
 
     def _has_stopped(self) -> bool:
@@ -331,6 +337,12 @@ class NodeProcess:
             self._child.returncode = os.waitstatus_to_exitcode(status)
             raise died
         return pid != 0
+
+
+def responsive(nodes: Mapping[str, NodeProcess]) -> list[NodeProcess]:
+    """Return the members that are running and not paused."""
+    members = (node for node in nodes.values() if node.standing != "outside")
+    return [node for node in members if node.pid is not None and not node.is_paused]
 
 
 def figure(page: str, metric: str) -> float:

@@ -27,6 +27,7 @@ import errno
 import heapq
 import json
 import os
+import resource
 import selectors
 import signal
 import socket
@@ -49,8 +50,9 @@ DELAYED_BYTES = 8 * 1024 * 1024
 the bytes carried per delay period.
 """
 CONNECTIONS = 64
-"""The maximum connections per link. A further connection evicts the oldest."""
+"""The default limit of connections per link. A further connection evicts the oldest."""
 _RESET = struct.pack("ii", 1, 0)
+_OPEN_FILES = 10_240
 _REMOVAL_S = 10.0
 _POLL_S = 0.01
 _CONTROL_S = 1.0
@@ -105,12 +107,13 @@ class Connection:
 class Link:
     """One directed link: a listening port of the relay, and its target address."""
 
-    __slots__ = ("connections", "listener", "name", "target")
+    __slots__ = ("connections", "limit", "listener", "name", "target")
 
-    def __init__(self, name: FlowName, target: tuple[str, int]) -> None:
+    def __init__(self, name: FlowName, target: tuple[str, int], limit: int) -> None:
+        self.limit = limit
         self.name = name
         self.target = target
-        self.listener = socket.create_server(("127.0.0.1", 0), backlog=CONNECTIONS)
+        self.listener = socket.create_server(("127.0.0.1", 0), backlog=limit)
         self.listener.setblocking(False)
         self.connections: dict[Connection, None] = {}
 
@@ -132,10 +135,10 @@ class Relay:
 
     # ---- commands ----
 
-    def link(self, name: FlowName, target: tuple[str, int]) -> int:
+    def link(self, name: FlowName, target: tuple[str, int], limit: int | None = None) -> int:
         """Open the link `name` to the address `target`, and return the port that it listens on."""
         if (link := self._links.get(name)) is None:
-            link = self._links[name] = Link(name, target)
+            link = self._links[name] = Link(name, target, limit or CONNECTIONS)
             self._selector.register(link.listener, selectors.EVENT_READ, link)
         link.target = target
         port: int = link.listener.getsockname()[1]
@@ -214,7 +217,7 @@ class Relay:
             here, _ = link.listener.accept()
         except OSError:
             return  # the peer has already disconnected
-        while len(link.connections) >= CONNECTIONS:
+        while len(link.connections) >= link.limit:
             self._reset(next(iter(link.connections)))
         there = socket.socket(socket.AF_INET6 if ":" in link.target[0] else socket.AF_INET)
         for one in (here, there):
@@ -460,7 +463,8 @@ def _execute(relay: Relay, watch: Watch, order: dict[str, Any]) -> dict[str, Any
     match order["do"]:
         case "link":
             x, y = order["name"]
-            return {"port": relay.link((x, y), (order["host"], order["port"]))}
+            target = order["host"], order["port"]
+            return {"port": relay.link((x, y), target, order.get("connections"))}
         case "list":
             return {"links": relay.links}
         case "cut":
@@ -516,6 +520,9 @@ def main() -> None:
     # These signals may be aimed at the parent; the relay must survive them to clean up.
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):  # The present limit is enough for a few clients.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _OPEN_FILES)), hard))
     relay, watch = Relay(), Watch()
     os.set_blocking(0, False)
     relay.listen_to(0, "orders")

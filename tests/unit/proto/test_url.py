@@ -74,3 +74,15 @@ def test_no_piece_of_an_unescaped_password_is_shown(start, pieces, end):
 def test_any_percent_encoded_text_is_restored(text):
     assert read_url(f"kvnode://u:{quote(text, safe='')}@a").password == text
     assert read_url(format_url(["a:1"], tls=f"/{text}")).tls == f"/{text}"
+
+
+def test_the_option_nodes_names_the_node_behind_each_host():
+    url = read_url(format_url(["a:1", "a:2"], nodes="n2,n1"))
+    assert url.seeds == ("a:1", "a:2")
+    assert url.seeds.address_of == {"n2": "a:1", "n1": "a:2"}
+
+
+@pytest.mark.parametrize("nodes", ["n1", "n1,n1", "n1,", "n1,n2,n3"])
+def test_the_option_nodes_needs_one_id_for_each_host(nodes):
+    with pytest.raises(ValueError, match="for each host"):
+        read_url(f"kvnode://a:1,a:2?nodes={nodes}")

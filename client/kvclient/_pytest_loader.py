@@ -1,0 +1,52 @@
+"""Loads the test kit's pytest plugin before a file that enables it is imported.
+
+pytest reads `pytest_plugins` only after it has imported a file. By then, the file's imports may
+have created a client from the developer's own KVNODE_URL. pytest finds this module through an entry
+point. It has no effect on a suite that does not enable the plugin.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Generator, Iterable
+from pathlib import Path
+
+import pytest
+
+_PLUGIN = "kvclient.testing.fixture"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
+    """Check the conftest.py files that pytest imports at its start."""
+    here, root = early_config.invocation_params.dir, early_config.rootpath
+    options = early_config.known_args_namespace
+    paths = [(here / each.partition("::")[0]).resolve() for each in options.file_or_dir]
+    if not paths and here == root:
+        paths = [root / each for each in early_config.getini("testpaths")]
+    for path in () if options.noconftest else paths or [here]:
+        folders = {path, *path.parents, *path.glob("test*")} - {*root.parents}
+        _load_if_enabled(early_config, (folder / "conftest.py" for folder in folders))
+    return (yield)
+
+
+def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> None:
+    """Check a test file. pytest lists a directory's files before it imports the first one."""
+    patterns = parent.config.getini("python_files")
+    if parent.session.isinitpath(file_path) or any(map(file_path.match, patterns)):
+        _load_if_enabled(parent.config, [file_path])
+
+
+def _load_if_enabled(config: pytest.Config, files: Iterable[Path]) -> None:
+    if not config.pluginmanager.has_plugin(_PLUGIN) and any(map(_enables_plugin, files)):
+        config.pluginmanager.import_plugin(_PLUGIN)
+
+
+def _enables_plugin(file: Path) -> bool:
+    try:
+        source = file.read_bytes()
+        statements = ast.parse(source).body if _PLUGIN.encode() in source else []
+    except (OSError, SyntaxError, ValueError):
+        return False  # The file does not exist, or pytest will report the error.
+    texts = map(ast.unparse, statements)
+    return any(text.startswith("pytest_plugins") and _PLUGIN in text for text in texts)

@@ -1,0 +1,72 @@
+"""Empties a test cluster, and waits for it to recover from faults.
+
+A flush begins a new generation of a keyspace, which takes the same time for any amount and kind of
+data. See docs/decisions/0033-flushes-and-integer-cursors.md.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from kvclient.testing import node_calls, open_clients
+from kvclient.testing.files import KitError
+from kvclient.testing.process import NodeProcess
+
+_POLL_S = 0.02
+_DATABASES = {"default", *(f"db{number}" for number in range(1, 16))}
+"""The keyspaces that one FLUSHALL empties."""
+
+
+def empty(nodes: Sequence[NodeProcess]) -> None:
+    """Flush every keyspace through the first of the nodes that can, or raise KitError."""
+    commands: list[Sequence[str]] = [["FLUSHALL"]]
+    for keyspace in node_calls.newest_topology(nodes).keyspaces:
+        if keyspace.name not in _DATABASES:
+            commands += ["SELECT", keyspace.name], ["FLUSHDB"]
+    failures = []
+    for node in nodes:
+        try:
+            node_calls.run_commands(node, commands)
+        except KitError as error:
+            failures.append(str(error))
+        else:
+            open_clients.on_emptied(node_calls.newest_topology([node]))
+            return
+    raise KitError(f"cannot empty the keyspaces: {'; '.join(failures)}")
+
+
+def empty_when_healthy(nodes: Sequence[NodeProcess], timeout_s: float) -> None:
+    """Empty a cluster whose faults have ended, and wait until every node serves the new state."""
+    deadline = time.monotonic() + timeout_s
+
+    def retry(step: Callable[[Sequence[NodeProcess]], None]) -> None:
+        while True:
+            try:
+                return step(nodes)
+            except KitError as error:
+                if time.monotonic() > deadline:
+                    raise KitError(f"the reset failed after {timeout_s:g} s: {error}") from error
+            for node in nodes:
+                node.refuse_crash()
+            time.sleep(_POLL_S)
+
+    retry(_require_healthy)
+    retry(empty)
+    # A flush does not wait for a node that was reconnecting just then.
+    retry(_require_healthy)
+
+
+def _require_healthy(nodes: Sequence[NodeProcess]) -> None:
+    statuses = node_calls.statuses(nodes)
+    for name in (node.files.id for node in nodes):
+        if (status := statuses.get(name)) is None:
+            raise KitError(f"{name} does not respond")
+        if why := status.why or status.why_not_ready:
+            raise KitError(f"{name} is not ready: {why}")
+        if status.state != "up":
+            raise KitError(f"{name} is {status.state}")
+        if down := [peer.node for peer in status.peers if peer.state != "up"]:
+            raise KitError(f"{name} is not connected to {', '.join(down)}")
+        if status.epoch < max(each.epoch for each in statuses.values()):
+            raise KitError(f"{name} has not applied the latest topology")
