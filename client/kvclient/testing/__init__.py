@@ -13,10 +13,11 @@ The nodes are `kvnode` subprocesses; this package never imports the server's cod
 fixture is in `kvclient.testing.fixture`. See docs/use/chaos.md.
 """
 
+from kvclient.testing.call_faults.rounds import Fault
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.coordinator import Coordinator
 from kvclient.testing.files import KitError
 from kvclient.testing.routes import Route
 from kvclient.testing.shapes import SHAPES, Flow, flows_cut
 
-__all__ = ["SHAPES", "Cluster", "Coordinator", "Flow", "KitError", "Route", "flows_cut"]
+__all__ = ["SHAPES", "Cluster", "Coordinator", "Fault", "Flow", "KitError", "Route", "flows_cut"]

@@ -19,7 +19,7 @@ import shutil
 import tempfile
 import tomllib
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
@@ -35,6 +35,7 @@ from kvclient._transport.topology_codec import topology_of
 from kvclient.errors import KVError
 from kvclient.testing import changing, node_calls, resetting
 from kvclient.testing.awaitables import awaitable
+from kvclient.testing.call_faults.rounds import AsyncRounds, Fault, each_round
 from kvclient.testing.certificates import make_certificates
 from kvclient.testing.coordinator import Coordinator
 from kvclient.testing.environment import use
@@ -285,7 +286,7 @@ class Cluster:
             KitError: A node exits, or the timeout passed.
         """
         self.undo_faults(timeout_s)
-        resetting.empty_when_healthy(responsive(self._nodes), timeout_s)
+        resetting.empty_when_healthy(responsive(self._nodes), self._command, timeout_s)
 
     def undo_faults(self, timeout_s: float = READY_S) -> None:
         """Undo every fault and start the stopped members, but keep the data.
@@ -318,6 +319,24 @@ class Cluster:
             KitError: No majority of the nodes is running and connected.
         """
         resetting.empty(responsive(self._nodes))
+
+    def each_fault(self, *, only: int | None = None) -> Iterator[Fault]:
+        """Yield one round without a fault, and then one for each way in which each call can fail.
+
+        Each round begins with empty keyspaces, and only calls inside `with fault:` can fail. See
+        docs/use/testing.md.
+
+        Args:
+            only: The number of the only fault to inject, from the report of a failure.
+
+        Raises:
+            KitError: The block made no call, or a later round lacked the call that was to fail.
+        """
+        return each_round(self.client, self.empty, only)
+
+    def async_each_fault(self, *, only: int | None = None) -> AsyncIterator[Fault]:
+        """The version of `each_fault` for `async for`, with the same arguments and errors."""
+        return AsyncRounds(self.each_fault(only=only))
 
     # ---- addresses, logs and clients ----
 

@@ -24,6 +24,7 @@ from contextlib import suppress
 import pytest
 
 from kvclient.testing import open_clients
+from kvclient.testing.call_faults.reports import naming_the_fault
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.probes import lacks
 from kvclient.testing.shared import SharedCluster
@@ -119,6 +120,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Start the shared cluster before any fixture, such as one that starts the application."""
     if "shared_kvcluster" in getattr(item, "fixturenames", ()) and _SHARED in item.config.stash:
         item.config.stash[_SHARED].started()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    """Add the injected fault to the error of a test that fails in a round of `each_fault`."""
+    with naming_the_fault():
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

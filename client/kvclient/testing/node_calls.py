@@ -45,7 +45,7 @@ def _fetch(nodes: Sequence[NodeProcess], method: str) -> dict[str, bytes]:
         with suppress(StreamEnded):
             responses[node.files.id] = await call_unary(
                 node.files.address,
-                f"/kvnode.v1.KV/{method}",
+                f"/kvnode.v1.Cluster/{method}",
                 b"",
                 timeout_s=_STATUS_S,
                 tls=node.tls,

@@ -39,11 +39,17 @@ def any_with(seeds: tuple[str, ...]) -> bool:
 
 def on_emptied(topology: pb.Topology) -> None:
     """Make a cluster's clients forget its data, given the topology after the flush."""
+
+    def start_over(cluster: ClusterConnection) -> None:
+        # After all disks were wiped, epochs and generations repeat, as they do after a rollback.
+        cluster.engine.router.rollbacks += 1
+        cluster.adopt(topology)
+
     _shorten_leases(topology.cluster_id, math.inf)
     for connection in connections():
         if _belongs_to(connection, topology.cluster_id):
             connection.claim_cursors = ClaimCursors()
-            _update(connection, lambda cluster: cluster.on_topology(topology))
+            _update(connection, start_over)
 
 
 def on_advanced(cluster_id: bytes, seconds: float, now_ms: Callable[[], int]) -> None:

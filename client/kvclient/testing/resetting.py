@@ -6,6 +6,8 @@ data. See docs/decisions/0033-flushes-and-integer-cursors.md.
 
 from __future__ import annotations
 
+import re
+import subprocess
 import time
 from collections.abc import Callable, Sequence
 
@@ -22,6 +24,8 @@ def empty(nodes: Sequence[NodeProcess]) -> None:
     """Flush every keyspace through the first of the nodes that can, or raise KitError."""
     commands: list[Sequence[str]] = [["FLUSHALL"]]
     for keyspace in node_calls.newest_topology(nodes).keyspaces:
+        if re.fullmatch(r"0|-?[1-9][0-9]*", keyspace.name):  # SELECT would read a database number.
+            raise KitError(f"cannot empty keyspace {keyspace.name}: its name must not be a number")
         if keyspace.name not in _DATABASES:
             commands += ["SELECT", keyspace.name], ["FLUSHDB"]
     failures = []
@@ -36,8 +40,13 @@ def empty(nodes: Sequence[NodeProcess]) -> None:
     raise KitError(f"cannot empty the keyspaces: {'; '.join(failures)}")
 
 
-def empty_when_healthy(nodes: Sequence[NodeProcess], timeout_s: float) -> None:
-    """Empty a cluster whose faults have ended, and wait until every node serves the new state."""
+def empty_when_healthy(
+    nodes: Sequence[NodeProcess], command: Sequence[str], timeout_s: float
+) -> None:
+    """Empty a cluster whose faults have ended, and wait until every node serves the new state.
+
+    `command` is the command line that runs kvnode.
+    """
     deadline = time.monotonic() + timeout_s
 
     def retry(step: Callable[[Sequence[NodeProcess]], None]) -> None:
@@ -49,12 +58,29 @@ def empty_when_healthy(nodes: Sequence[NodeProcess], timeout_s: float) -> None:
                     raise KitError(f"the reset failed after {timeout_s:g} s: {error}") from error
             for node in nodes:
                 node.refuse_crash()
+            _recover_lost_votes(nodes, command)
             time.sleep(_POLL_S)
 
     retry(_require_healthy)
     retry(empty)
     # A flush does not wait for a node that was reconnecting just then.
     retry(_require_healthy)
+
+
+def _recover_lost_votes(nodes: Sequence[NodeProcess], command: Sequence[str]) -> None:
+    """Run `kvnode recover` if so many disks were wiped that the nodes cannot agree on a flush."""
+    statuses = node_calls.statuses(nodes).values()
+    if any(each.kind == "lost_vote" for status in statuses for each in status.ailments):
+        seeds = ",".join(node.files.address for node in nodes)
+        done = subprocess.run(
+            [*command, "recover", "--yes", "--seeds", seeds],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            raise KitError(f"cannot recover from the loss of disks: {done.stderr.strip()}")
 
 
 def _require_healthy(nodes: Sequence[NodeProcess]) -> None:

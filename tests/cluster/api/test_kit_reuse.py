@@ -51,7 +51,7 @@ def fill_empty(space):
     assert space.run_commands([("INCR", "n")]) == [1]
     space.put_if("conditional", b"v", absent=True)
     space.put("plain", b"v")
-    space.put("large", bytes(2 << 20))
+    space.put("large", bytes(1 << 20))
     queue = space.collection("queue")
     assert queue.claim() is None
     queue.put_many(dict.fromkeys("abc", b"job"))
