@@ -70,10 +70,13 @@ class HintRelay:
         self._tasks: TaskGroup[object] = TaskGroup(runner)
 
     def on_write(self, sender: NodeNumber, write: ReplicaWrite, out: Outbox, now: Instant) -> None:
-        """Store a hint, and acknowledge it after passing it on if its replica is reachable."""
+        """Store and acknowledge a hint. Pass it on first if the coordinator may be cut off."""
         reply = self._fallback.on_write(write, now)
         is_stored = reply.status is Status.DONE
-        is_deliverable = write.kind is WriteKind.WRITE and self._is_healthy(write.fallback_for)
+        # A coordinator that is returning from an outage may not reach the other replicas yet.
+        is_deliverable = write.kind is WriteKind.WRITE and (
+            self._is_healthy(write.fallback_for) or not self._is_healthy(sender)
+        )
         if is_stored and is_deliverable and len(self._tasks) < self._limits.operations_in_flight:
             self._tasks.start(object(), self._relay_write(sender, write, reply))
         elif write.id:

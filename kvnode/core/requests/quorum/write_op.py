@@ -11,7 +11,8 @@ longer be met, or if only suspected nodes could meet it and they do not respond 
 
 The acknowledgement of a fallback node or an unproven replica is *weak*, and counts last: only once
 no healthy replica is left to wait for, or after `WEAK_WAIT_US`. A write is therefore on a strict
-quorum whenever one is possible.
+quorum whenever one is possible. A weak quorum also waits for the other fallback nodes, because one
+of them may reach a replica that the coordinator does not (kvnode.core.requests.hint_relay).
 
 Invariants:
 - A slot counts once in each quorum (kvnode.core.ring.quorums).
@@ -252,7 +253,8 @@ class WriteOp:
             return False
         if not self.weak or self.counts_weak:
             return True
-        return not any(self._is_expected(node) for x in self.weak_quorums() for node in x.nodes)
+        slots = [slot for quorum in self.weak_quorums() for slot in quorum.nodes]
+        return not any(self._is_expected(node) for slot in slots for node in self._nodes_in(slot))
 
     def weak_quorums(self) -> list[Quorum]:
         """Return the quorums that need a weak acknowledgement. All replicas together never do."""

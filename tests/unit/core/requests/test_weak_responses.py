@@ -94,6 +94,20 @@ def test_a_fallback_node_passes_a_write_on_if_only_the_coordinator_is_cut_off():
     assert cluster.get(KEY, to=b).value == b"new"
 
 
+@pytest.mark.parametrize("count", [4, 5])
+@pytest.mark.parametrize("dead", [0, 1])
+def test_a_returning_coordinator_reaches_the_last_replica_through_a_fallback_node(count, dead):
+    cluster, a, b, c, *spare = roles(count)
+    cluster.stop((b, c)[dead])
+    cluster.disconnect(a, last := (c, b)[dead])
+    if count == 4:  # The only hint may be meant for the dead replica.
+        cluster.turn(spare[0], PeerSuspect(a))
+    put = held_put(cluster, to=a, slow=last)
+    cluster.release()
+    assert cluster.results[put].is_weak
+    assert KEY in cluster[last].stored()
+
+
 # ---- reads -----------------------------------------------------------------------------------
 
 

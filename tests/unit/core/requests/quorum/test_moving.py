@@ -139,6 +139,8 @@ def test_fallback_counts_for_its_replica_in_both_quorums() -> None:
     }
     assert set(fallbacks.values()) == {2, 6, 7}
     acknowledge(rig, ME, fallbacks[3])
+    for slot in (4, 5):
+        rig.receive_write(fallbacks[slot], status=Status.REFUSED_LATE)
     assert rig.result().acked == (ME, fallbacks[3])
 
 

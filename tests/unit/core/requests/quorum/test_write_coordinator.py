@@ -109,6 +109,8 @@ def test_fallback_acknowledgement_counts_for_its_replica() -> None:
     rig.receive_write(rig.spare[0])
     assert rig.answers == []
     rig.receive_write(ME)
+    assert rig.answers == []
+    rig.receive_write(rig.spare[1], status=Status.REFUSED_LATE)
     assert rig.result().acked == (rig.spare[0], ME)
 
 
@@ -328,6 +330,8 @@ def test_coordinating_fallback_hints_the_first_replica_and_uses_fallbacks_for_th
     rig.receive_write(ME)
     assert rig.answers == []
     rig.receive_write(rig.spare[0])
+    assert rig.answers == []
+    rig.receive_write(rig.spare[1], status=Status.REFUSED_LATE)
     assert rig.result().acked == (ME, rig.spare[0])
 
 
