@@ -300,10 +300,12 @@ class Cluster:
             KitError: A node exits, or is not ready in time.
         """
         self._open_routes.reset()
-        self._relay.cut([])
+        # A brief cut discards the messages that are still delayed, behind which others would wait.
+        self._relay.cut(flow for at in self._slowed_ms for flow in self._flows_at(at))
         self._slowed_ms.clear()
         self._region_delays_ms = {ALL_REGIONS: self._region_delays_ms[ALL_REGIONS]}
         self._apply_delays()
+        self._relay.cut([])
         for name in self.running:
             self.resume(name)
         self._faults.clear(self._heartbeat_s())

@@ -10,10 +10,12 @@ import re
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from kvclient.testing import node_calls, open_clients
 from kvclient.testing.files import KitError
 from kvclient.testing.process import NodeProcess
+from kvproto import kv_pb2 as pb
 
 _POLL_S = 0.02
 _DATABASES = {"default", *(f"db{number}" for number in range(1, 16))}
@@ -22,22 +24,35 @@ _DATABASES = {"default", *(f"db{number}" for number in range(1, 16))}
 
 def empty(nodes: Sequence[NodeProcess]) -> None:
     """Flush every keyspace through the first of the nodes that can, or raise KitError."""
-    commands: list[Sequence[str]] = [["FLUSHALL"]]
-    for keyspace in node_calls.newest_topology(nodes).keyspaces:
-        if re.fullmatch(r"0|-?[1-9][0-9]*", keyspace.name):  # SELECT would read a database number.
-            raise KitError(f"cannot empty keyspace {keyspace.name}: its name must not be a number")
-        if keyspace.name not in _DATABASES:
-            commands += ["SELECT", keyspace.name], ["FLUSHDB"]
     failures = []
     for node in nodes:
         try:
-            node_calls.run_commands(node, commands)
+            topology = _flush(node)
         except KitError as error:
             failures.append(str(error))
         else:
-            open_clients.on_emptied(node_calls.newest_topology([node]))
+            open_clients.on_emptied(topology)
             return
-    raise KitError(f"cannot empty the keyspaces: {'; '.join(failures)}")
+    raise KitError(f"cannot empty the keyspaces: {'; '.join(failures) or 'no node is running'}")
+
+
+def _flush(node: NodeProcess) -> pb.Topology:
+    """Flush every keyspace through one node, and return the resulting topology."""
+    # After a change of its own, the node knows all keyspaces, even one that was only just created.
+    node_calls.run_commands(node, [["FLUSHALL"]])
+    topology = node_calls.newest_topology([node])
+    others = [each.name for each in topology.keyspaces if each.name not in _DATABASES]
+    if not others:
+        return topology
+
+    def flush(name: str) -> None:
+        if re.fullmatch(r"0|-?[1-9][0-9]*", name):
+            raise KitError(f"keyspace {name} has a name that SELECT would read as a number")
+        node_calls.run_commands(node, [["SELECT", name], ["FLUSHDB"]])
+
+    with ThreadPoolExecutor() as threads:  # The flushes share the wait for the other nodes.
+        list(threads.map(flush, others))
+    return node_calls.newest_topology([node])
 
 
 def empty_when_healthy(

@@ -40,6 +40,28 @@ def db(started):
         yield client
 
 
+@slow
+@pytest.mark.parametrize(
+    "options",
+    [{"is_secured": True}, {"memory": True, "newcomers": 1}, {"regions": {"eu": 3, "us": 1}}],
+    ids=["tls", "memory", "regions"],
+)
+def test_other_kinds_of_cluster_can_be_reused(options):
+    async def scenario():
+        async with Cluster(**options) as cluster, AsyncClient(cluster.url, timeout=20) as client:
+            await client.put("k", b"v")
+            await cluster.async_kill("n1", "n2")
+            await cluster.async_reset(20)
+            assert await client.get("k") is None
+            await client.put("k", b"v", ttl=100)
+            with redis.Redis.from_url(cluster.route().redis_url()) as cache:
+                assert cache.get("k") == b"v"
+                await cluster.async_advance(100)
+                assert cache.get("k") is None
+
+    asyncio.run(scenario())
+
+
 def fill_empty(space):
     """Check that no kind of data is left from an earlier call, and store each kind again."""
     assert space.get("plain") is None
@@ -103,6 +125,18 @@ def test_reset_undoes_faults(kit, db, fault):
     kit.reset(20)
     assert kit.running == kit.ids
     fill_empty(db)
+
+
+@slow
+def test_writes_from_one_side_of_a_partition_do_not_outlive_a_reset(kit, db):
+    keys = [str(number) for number in range(200)]
+    kit.partition("halves")
+    kit.route().reach("n1", "n2")
+    db.put_many(dict.fromkeys(keys, b"old"))
+    kit.reset()
+    assert db.get_many(keys) == [None] * len(keys)
+    db.wait_converged()
+    assert db.count() == 0
 
 
 @slow
@@ -264,34 +298,18 @@ def test_a_route_delays_a_redis_client_and_drops_its_replies(kit, db):
 
 
 @slow
-async def test_tasks_keep_running_during_an_awaited_restart(kit):
-    async with AsyncClient(kit.url, timeout=20) as client:
-        restart, count = asyncio.create_task(kit.async_restart("n1")), 0
-        while not restart.done():
-            await client.incr("calls")
-            count += 1
-        await restart
-        assert await client.get_count("calls") == count > 2
-        await kit.async_reset()
-        assert await client.incr("calls") == 1
-        kit.empty()
-        assert await client.incr("calls") == 1
+def test_tasks_keep_running_during_an_awaited_restart(kit):
+    async def scenario():
+        async with AsyncClient(kit.url, timeout=20) as client:
+            restart, count = asyncio.create_task(kit.async_restart("n1")), 0
+            while not restart.done():
+                await client.incr("calls")
+                count += 1
+            await restart
+            assert await client.get_count("calls") == count > 2
+            await kit.async_reset()
+            assert await client.incr("calls") == 1
+            kit.empty()
+            assert await client.incr("calls") == 1
 
-
-@slow
-@pytest.mark.parametrize(
-    "options",
-    [{"is_secured": True}, {"memory": True, "newcomers": 1}, {"regions": {"eu": 3, "us": 1}}],
-    ids=["tls", "memory", "regions"],
-)
-async def test_other_kinds_of_cluster_can_be_reused(options):
-    async with Cluster(**options) as cluster, AsyncClient(cluster.url, timeout=20) as client:
-        await client.put("k", b"v")
-        await cluster.async_kill("n1", "n2")
-        await cluster.async_reset(20)
-        assert await client.get("k") is None
-        await client.put("k", b"v", ttl=100)
-        with redis.Redis.from_url(cluster.route().redis_url()) as cache:
-            assert cache.get("k") == b"v"
-            await cluster.async_advance(100)
-            assert cache.get("k") is None
+    asyncio.run(scenario())
