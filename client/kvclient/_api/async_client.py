@@ -34,7 +34,8 @@ class AsyncClient(
     """A client of one cluster, for asyncio.
 
     It connects on entering `async with`, or during its first call and within that call's timeout.
-    From then on it belongs to that event loop. Cancelling a call frees its resources in the client,
+    It belongs to that event loop until the loop closes, or until it is closed and entered again.
+    Cancelling a call frees its resources in the client,
     but a cancelled write or increment may still take effect.
 
     Every call raises TypeError for an argument of the wrong type, and RuntimeError once the client
@@ -105,6 +106,7 @@ class AsyncClient(
         super().__init__(connection, settings.keyspace, own_session)
 
     async def __aenter__(self) -> Self:
+        self._connection.reopen()
         try:
             await self._connection.connected(self._connection.timeout_s)
         except asyncio.CancelledError:

@@ -80,9 +80,18 @@ class AsyncConnection(AsyncConnectionBase):
         """
         was_closed = self._connecting.is_closed
         leave(self._connecting, self.cleanups)
+        self._start_over()
+        self._connecting.is_closed = was_closed
+
+    def reopen(self) -> None:
+        """Let a closed client connect again."""
+        notice_fork()
+        if self._connecting.is_closed:
+            self._start_over()
+
+    def _start_over(self) -> None:
         self._finalizer.detach()
         self._reset()
-        self._connecting.is_closed = was_closed
 
     @property
     def is_closed(self) -> bool:
@@ -228,11 +237,13 @@ class AsyncConnection(AsyncConnectionBase):
 
         Raises:
             Unavailable: No seed responded in time.
-            RuntimeError: The client is closed or belongs to another event loop.
+            RuntimeError: The client is closed or belongs to another event loop that is open.
         """
         notice_fork()
         if self._connecting.is_closed:
             raise RuntimeError(CLOSED)
+        if self._connecting.has_outlived_its_loop:
+            self._start_over()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         cluster = await self._connecting.until(deadline)

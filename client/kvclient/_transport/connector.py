@@ -88,6 +88,11 @@ class Connector:
         self._waiting = 0
         self.is_closed = False
 
+    @property
+    def has_outlived_its_loop(self) -> bool:
+        """Whether the connection's event loop has been closed."""
+        return (home := self._home()) is not None and home.is_closed()
+
     async def until(self, deadline: float) -> ClusterConnection:
         """Return the connection, waiting until `deadline` for it to open.
 

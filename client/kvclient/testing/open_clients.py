@@ -90,9 +90,6 @@ def _update(
     try:
         if isinstance(connection, Connection):
             connection.thread.call(apply(), _UPDATE_S)
-        elif loop.is_closed():
-            # The loop belonged to an earlier test. The next call connects in its own loop.
-            connection.renew()
         elif loop is asyncio._get_running_loop():
             change(cluster)
         else:

@@ -128,7 +128,7 @@ def _misses(faults: Sequence[Fault], cause: str) -> str:
     lines = [f"  {fault.number}: {fault}" for fault in faults[:_MISSES_SHOWN]]
     heading = (
         f"{len(faults)} of the faults never fired, because their rounds {cause}. If the "
-        "application keeps state, such as a cache, reset it in each round."
+        "application keeps state, such as a cache, clear that state in each round."
     )
     return "\n".join([heading, *lines])
 

@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -199,6 +199,20 @@ def test_retries_against_an_overloaded_cluster_stay_within_the_budget(cluster: F
         assert db.metrics.retries <= 2000 * 0.1 + Bounds().retry_burst
 
     run(cluster, body)
+
+
+@pytest.mark.parametrize("is_entered", [False, True])
+def test_a_client_serves_one_event_loop_after_another(cluster, is_entered):
+    db = kvclient.AsyncClient(cluster.seeds)
+    texts = db.as_text()
+
+    async def swap(value):
+        async with db if is_entered else nullcontext():
+            earlier = await texts.get("k")
+            await texts.put("k", value)
+        return earlier
+
+    assert [asyncio.run(swap(value)) for value in "abc"] == [None, "a", "b"]
 
 
 def test_using_the_client_in_another_event_loop_is_an_error(cluster: FakeCluster) -> None:
