@@ -1,44 +1,63 @@
-"""A chaos test: customers use the shop while each node is killed in turn."""
+"""Chaos tests of the shop: each of its calls fails in each way, and each node dies."""
 
-import runpy
 import uuid
 from concurrent.futures import ThreadPoolExecutor, wait
-from pathlib import Path
 
+import pytest
 from fastapi.testclient import TestClient
+from shop import app
 
-pytest_plugins = ["kvclient.testing.fixture"]
+
+@pytest.fixture
+def send(shared_kvcluster):
+    """Provide a function that sends a request as a browser would: again after a 503."""
+
+    def send(method, path, **query):
+        responses = (browser.request(method, path, params=query) for _ in range(5))
+        return next(each for each in responses if each.status_code != 503).raise_for_status().json()
+
+    with TestClient(app) as browser:
+        yield send
 
 
-def test_the_shop_loses_nothing_while_nodes_die(kvcluster, monkeypatch):
-    monkeypatch.setenv("KVNODE_URL", f"kvnode://{kvcluster.seeds}?timeout=30")
-    app = runpy.run_path(str(Path(__file__).with_name("shop.py")))["app"]
-    with TestClient(app) as browser, ThreadPoolExecutor(4) as tabs:
+def test_a_cart_is_filled_whichever_call_fails(shared_kvcluster, send):
+    for fault in shared_kvcluster.each_fault():
+        with fault:
+            send("POST", "/login/ada")
+            send("PUT", "/cart/figs", count=2)
+        assert send("GET", "/cart") == {"figs": 2}
 
-        def send(method, path, **query):
-            """Send a request as a browser would: again after a 503."""
-            responses = (browser.request(method, path, params=query) for _ in range(5))
-            return next(each for each in responses if each.status_code != 503).raise_for_status()
 
-        assert browser.get("/cart").status_code == 401
+def test_a_checkout_orders_once_whichever_call_fails(shared_kvcluster, send):
+    for fault in shared_kvcluster.each_fault():
         send("POST", "/login/ada")
-        placed = []
-        for node in kvcluster.ids:
-            wanted = {f"{node}-item{number:02}": 2 for number in range(20)}
+        send("PUT", "/cart/figs", count=2)
+        with fault:
+            order = send("PUT", f"/orders/{uuid.uuid4()}", postcode="N1")
+        assert (order["items"], order["total"]) == ({"figs": 2}, "2.00")
+        assert (send("GET", "/orders"), send("GET", "/cart")) == ([order], {})
+        send("POST", "/login/staff")
+        assert send("GET", "/orders", postcode="N1") == [order]
+
+
+def test_a_session_ends_an_hour_after_its_last_use(shared_kvcluster, send):
+    send("POST", "/login/ada")
+    for _ in range(2):
+        shared_kvcluster.advance(3_000)
+        assert send("GET", "/cart") == {}
+    shared_kvcluster.advance(3_601)
+    with pytest.raises(Exception, match="401 Unauthorized"):
+        send("GET", "/cart")
+
+
+def test_concurrent_tabs_lose_no_item_while_nodes_die(shared_kvcluster, send):
+    send("POST", "/login/ada")
+    for node in shared_kvcluster.ids:
+        wanted = {f"{node}-item{number}": 2 for number in range(20)}
+        with ThreadPoolExecutor(4) as tabs:
             adding = [tabs.submit(send, "PUT", f"/cart/{item}", count=2) for item in wanted]
             wait(adding, return_when="FIRST_COMPLETED")
-            kvcluster.kill(node)
-            assert all(each.result() for each in adding)
-            assert send("GET", "/cart").json() == wanted
-
-            path = f"/orders/{uuid.uuid4()}"
-            order = send("PUT", path, postcode=node).json()
-            assert (order["items"], order["total"]) == (wanted, "90.00")
-            assert send("PUT", path, postcode=node).json() == order  # A repeat orders nothing.
-            assert send("GET", "/cart").json() == {}
-            placed.insert(0, order)
-            kvcluster.start(node)
-
-        assert send("GET", "/orders").json() == placed
-        send("POST", "/login/staff")
-        assert send("GET", "/orders", postcode="n1").json() == placed[-1:]
+            shared_kvcluster.kill(node)
+        assert not any(each.exception() for each in adding)
+        assert send("PUT", f"/orders/{uuid.uuid4()}", postcode="N1")["items"] == wanted
+        shared_kvcluster.start(node)

@@ -46,7 +46,7 @@ FORKING_PYTEST = """
 import sys, pytest
 from tests.support.processes.forkserver import forking
 with forking():
-    sys.exit(pytest.main(["--disable-plugin-autoload", "-p", "no:cacheprovider", sys.argv[1]]))
+    sys.exit(pytest.main(["--disable-plugin-autoload", "-p", "no:cacheprovider", *sys.argv[1:]]))
 """
 CRASHING_PROJECTION = """
 import os, signal, sqlite3, sys
@@ -87,9 +87,10 @@ def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypa
     ("page", "default_file", "expected_files"),
     [
         ("use/patterns.md", "recipes.py", ["recipes.py", "conftest.py", "test_recipes.py"]),
+        ("use/testing.md", None, ["test_tickets.py"]),
         ("use/chaos.md", None, ["conftest.py", "test_failures.py"]),
     ],
-    ids=["use/patterns.md", "use/chaos.md"],
+    ids=["use/patterns.md", "use/testing.md", "use/chaos.md"],
 )
 def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
     files = {}
@@ -107,9 +108,25 @@ def test_the_example_shop_passes_its_chaos_test(tmp_path):
     require_pytest_passes(shutil.copytree(DOCS / "shop", tmp_path / "shop"))
 
 
-def require_pytest_passes(folder):
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("right", "wrong"),
+    [
+        ("app.add_exception_handler", "# "),
+        ("{customer}:{order_id}", "{customer}:{secrets.token_hex()}"),
+    ],
+    ids=["no error handler", "unsafe checkout"],
+)
+def test_the_tests_of_the_shop_find_its_mistakes(tmp_path, right, wrong):
+    shop = shutil.copytree(DOCS / "shop", tmp_path / "shop") / "shop.py"
+    shop.write_text(shop.read_text("utf-8").replace(right, wrong), "utf-8")
+    with pytest.raises(AssertionError, match="Injected fault"):
+        require_pytest_passes(shop.parent, "-k", "checkout", "--show-capture=no")
+
+
+def require_pytest_passes(folder, *options):
     result = subprocess.run(
-        [sys.executable, "-c", FORKING_PYTEST, str(folder)],
+        [sys.executable, "-c", FORKING_PYTEST, str(folder), *options],
         cwd=folder,
         env=environment(),
         capture_output=True,
