@@ -13,6 +13,7 @@ import pytest
 
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, make_folder
 from kvclient.testing.process import NodeProcess, command_found
+from kvproto.ready_probe import ReadyResponse
 
 pytestmark = pytest.mark.slow
 
@@ -208,7 +209,8 @@ def test_joining_node_is_ready_once_it_responds_and_a_member_once_it_serves(
     made: list[NodeProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = node(made, tmp_path)
-    monkeypatch.setattr(one, "_http_get", lambda *_: (503, "n1 is no member"))
+    response = ReadyResponse(is_serving=False, why_not_ready="n1 is no member")
+    monkeypatch.setattr("kvclient.testing.process.probe_ready", lambda _: response)
     one.welcome()
     assert one.is_ready()
     one.standing = "inside"
