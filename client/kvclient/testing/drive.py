@@ -17,7 +17,7 @@ import asyncio
 import gc
 import random
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack
 
 from kvclient._api.async_client import AsyncClient
@@ -44,7 +44,14 @@ loop.
 _FREEZE_S = 1.0
 
 
-async def drive(seeds: str, load: Load, recorder: Recorder, tally: Tally) -> None:
+async def drive(
+    seeds: str,
+    load: Load,
+    recorder: Recorder,
+    tally: Tally,
+    *,
+    goes_on: Callable[[], bool] = lambda: False,
+) -> None:
     """Run a load against a cluster for `load.seconds`. Failed operations are recorded, not raised.
 
     Args:
@@ -52,6 +59,7 @@ async def drive(seeds: str, load: Load, recorder: Recorder, tally: Tally) -> Non
         load: The workloads and their parameters.
         recorder: Records every operation.
         tally: Receives running totals.
+        goes_on: Called once the time is over. The load continues while it returns True.
 
     Raises:
         KVError: A client could not connect.
@@ -72,7 +80,7 @@ async def drive(seeds: str, load: Load, recorder: Recorder, tally: Tally) -> Non
         stack.push_async_callback(_end, loop.create_task(_freeze_garbage()))
         await _all(_prepare(workload, worker) for workload, worker in workers)
         end_s = loop.time() + load.seconds
-        await _all(_work(workload, worker, end_s) for workload, worker in workers)
+        await _all(_work(workload, worker, end_s, goes_on) for workload, worker in workers)
 
 
 async def _freeze_garbage() -> None:
@@ -125,9 +133,11 @@ async def _prepare(workload: Workload, worker: Worker) -> None:
         await workload.prepare(worker)
 
 
-async def _work(workload: Workload, worker: Worker, end_s: float) -> None:
+async def _work(
+    workload: Workload, worker: Worker, end_s: float, goes_on: Callable[[], bool]
+) -> None:
     loop = asyncio.get_running_loop()
-    while loop.time() < end_s:
+    while loop.time() < end_s or goes_on():
         await workload.step(worker)
 
 

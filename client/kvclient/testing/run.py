@@ -16,8 +16,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
 from typing import Literal, TypeAlias
 
 from kvclient._api.async_client import AsyncClient
@@ -33,10 +34,11 @@ from kvclient.testing.schedule import CHANGES, Fault
 from kvclient.testing.workloads import KEPT, STRICT, STRICT_KEPT, Load, Tally
 
 CONVERGE_S = 60.0
+_RETRY_PAUSE_S = 1.0
 
-Phase: TypeAlias = Literal["load", "undoing", "converging", "reading"]
+Phase: TypeAlias = Literal["load", "overtime", "undoing", "converging", "reading"]
 """The phases of a run. `undoing` occurs only if topology changes are still in effect after the
-load.
+load, and `overtime` only if the load is extended.
 """
 
 
@@ -78,6 +80,8 @@ async def run(
     on_event: Callable[[Event], None] = lambda event: None,
     on_phase: Callable[[Phase], None] = lambda phase: None,
     converge_timeout_s: float = CONVERGE_S,
+    extends_load: bool = False,
+    retries_skipped: bool = False,
 ) -> Outcome:
     """Run a load under faults, wait for convergence, read every key, and check the history.
 
@@ -90,6 +94,10 @@ async def run(
         on_event: Called when a fault begins, ends or is skipped.
         on_phase: Called at the start of each phase.
         converge_timeout_s: The maximum time to wait for convergence.
+        extends_load: Whether the load continues beyond `load.seconds` until the schedule has ended.
+            Slow restarts and topology changes delay a schedule.
+        retries_skipped: Whether a fault whose node was not up is injected after all others. If that
+            node is a spare one, the first node takes its place.
 
     Returns:
         The verdict, the time to converge, and the faults that were and were not injected.
@@ -111,12 +119,35 @@ async def run(
     nemesis = Nemesis(cluster, [each for each in faults if each.kind not in CHANGES], note)
     changer = Changer(cluster, [each for each in faults if each.kind in CHANGES], note)
 
-    async def driving() -> None:
-        await drive(cluster.seeds, load, recorder, tally)
-        if changer.is_busy:
-            on_phase("undoing")
+    planned = Counter(faults)
 
-    await _inject_faults(nemesis, changer, driving())
+    async def inject(changing: asyncio.Task[None]) -> None:
+        await nemesis.run()
+        await asyncio.wait([changing])
+        for skipped in (planned - Counter(begun)).elements() if retries_skipped else ():
+            nodes = skipped.nodes if skipped.nodes[0] in cluster.ids else cluster.ids[:1]
+            again = replace(skipped, at_s=_RETRY_PAUSE_S, nodes=nodes)
+            planned[skipped] -= 1
+            planned[again] += 1
+            await Nemesis(cluster, [again], note).run()
+
+    report_once = cache(on_phase)
+
+    def goes_on() -> bool:
+        if is_extended := extends_load and not injecting.done():
+            report_once("overtime")
+        return is_extended
+
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            injecting = tasks.create_task(inject(tasks.create_task(changer.run())))
+            await drive(cluster.seeds, load, recorder, tally, goes_on=goes_on)
+            if changer.is_busy:
+                on_phase("undoing")
+            injecting.cancel()  # Cancelling the task undoes the active faults.
+            changer.finish()  # This reverts the active topology changes.
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from errors
     cluster.refuse_crashed()
     on_phase("converging")
     keys = dict.fromkeys((op.keyspace, load.key_prefix + op.key) for op in recorder.history.ops)
@@ -127,7 +158,7 @@ async def run(
         recorder.final()
     await read_all(cluster.seeds, load, recorder, tally)
     cluster.refuse_crashed()
-    missed = (Counter(faults) - Counter(begun)).elements()
+    missed = (planned - Counter(begun)).elements()
     return Outcome(judged(recorder.history), converge_s, tuple(begun), tuple(missed))
 
 
@@ -139,21 +170,6 @@ async def _converged(client: AsyncClient, keys: Iterable[Key], timeout_s: float)
         return None
     took_s = await wait_converged(client, keys, max(0.0, began + timeout_s - loop.time()))
     return None if took_s is None else loop.time() - began
-
-
-async def _inject_faults(
-    nemesis: Nemesis, changer: Changer, driving: Coroutine[None, None, None]
-) -> None:
-    """Run the faults and changes until the load has finished."""
-    try:
-        async with asyncio.TaskGroup() as tasks:
-            injecting = tasks.create_task(nemesis.run())
-            tasks.create_task(changer.run())
-            await driving
-            injecting.cancel()  # Cancelling the task undoes the active faults.
-            changer.finish()  # This reverts the active topology changes.
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from errors
 
 
 def judged(history: History) -> Verdict:

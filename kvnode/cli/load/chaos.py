@@ -1,6 +1,6 @@
 """`kvnode chaos`: runs a load on a new local cluster, injects faults and checks the history.
 
-The exit status is 0 if the history is consistent and complete and the requested faults were
+The exit status is 0 if the history is consistent and complete and all planned faults were
 injected, and 1 otherwise. The test kit is in kvclient.testing.
 
 Invariants:
@@ -21,7 +21,7 @@ import math
 import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TextIO
 
@@ -62,12 +62,6 @@ class Plan:
     is_exact: bool = False
     """Whether the faults come from a --schedule file rather than being random."""
 
-    def is_tried(self, outcome: Outcome) -> bool:
-        """Return whether enough faults were injected for a verdict: all faults of a --schedule
-        file, or at least one of a random schedule.
-        """
-        return not outcome.missed or (not self.is_exact and bool(outcome.faults))
-
 
 def chaos(arguments: Arguments) -> int:
     """Run a load under faults, or check a saved history; return 0 if it is consistent."""
@@ -81,9 +75,8 @@ def chaos(arguments: Arguments) -> int:
         view(plan.ids, plan.load, plan.faults) as shown,
     ):
         outcome, left = _run(arguments, plan, named, shown)
-    is_tried = plan.is_tried(outcome)
-    show_outcome(outcome, plan.load, is_tried=is_tried, left=left)
-    return 0 if outcome.is_sound and is_tried else FAILED
+    show_outcome(outcome, plan.load, left=left)
+    return 0 if outcome.is_sound and not outcome.missed else FAILED
 
 
 def _check_saved_history(path: Path) -> int:
@@ -129,6 +122,10 @@ def _schedule(arguments: Arguments, ids: tuple[str, ...], seed: int) -> list[Fau
             raise UsageError("--schedule and --faults cannot be combined")
         faults = parse(arguments.schedule.read_text(), ids, tuple(arguments.regions))
         _refuse_late(faults, arguments.seconds)
+        # The load waits for the schedule, so a fault that is meant to outlast it is shortened.
+        faults = [
+            replace(one, for_s=min(one.for_s, arguments.seconds - one.at_s)) for one in faults
+        ]
     else:
         faults = _random_faults(arguments, ids, seed)
     replicas = min(_N, len(ids), *arguments.regions.values())
@@ -233,6 +230,8 @@ async def _watched(cluster: Cluster, plan: Plan, recorder: Recorder, shown: View
             tally=tally,
             on_event=shown.on_event,
             on_phase=shown.on_phase,
+            extends_load=True,
+            retries_skipped=not plan.is_exact,
         )
     finally:
         watching.cancel()

@@ -31,6 +31,7 @@ FINDINGS_SHOWN = 10
 _EVENTS_SHOWN = 8
 _PHASES: dict[Phase, str] = {
     "load": "under load",
+    "overtime": "under load until the remaining faults have ended",
     "undoing": "load finished; undoing cluster changes",
     "converging": "faults ended; waiting for replicas to converge",
     "reading": "reading every key",
@@ -200,13 +201,8 @@ class KeptFiles:
     logs: Sequence[Path]
 
 
-def show_outcome(
-    outcome: Outcome, load: Load, *, is_tried: bool = True, left: KeptFiles | None = None
-) -> None:
-    """Print a run's outcome and the files that were kept.
-
-    `is_tried` says whether enough faults were injected for a verdict.
-    """
+def show_outcome(outcome: Outcome, load: Load, *, left: KeptFiles | None = None) -> None:
+    """Print a run's outcome and the files that were kept."""
     converged = "not in time"
     if outcome.converge_s is not None:
         converged = f"{terminal.seconds(outcome.converge_s)} after the load"
@@ -219,7 +215,7 @@ def show_outcome(
     if left is not None:
         rows.append(("history", str(left.history)))
         rows += [("log", str(log)) for log in left.logs]
-    _show(rows, outcome.verdict, is_tried=is_tried)
+    _show(rows, outcome.verdict, is_tried=not outcome.missed)
 
 
 def _faults(outcome: Outcome) -> str:

@@ -123,7 +123,7 @@ def _chaos(parser: Parser) -> None:
         type=seconds,
         default=30.0,
         metavar="S",
-        help="the duration of the load (default: %(default)s)",
+        help="the duration of the load, extended if faults are late (default: %(default)s)",
     )
     _load(parser)
     _faults(parser)

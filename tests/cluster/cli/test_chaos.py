@@ -83,6 +83,26 @@ def test_chaos_run_reports_faults_and_a_verdict_that_its_history_confirms(tmp_pa
     assert verdict.is_sound
 
 
+def test_load_goes_on_until_every_random_fault_has_begun(tmp_path, capsys):
+    # The restarts delay the schedule beyond the load, and some kills find the only node dead.
+    words = "--nodes 1 --faults kill --hard --seconds 0.05 --every 0.03 --lasting 0.02 --seed 1"
+    lines = tmp_path / "history.jsonl"
+    assert main(["chaos", *words.split(), "--rate", "50", "--history", str(lines)]) == 0
+    printed = capsys.readouterr().out
+    assert "passed over" in printed
+    assert f" and {printed.count('kill n1 begun')} faults" in printed
+    before_last_kill = lines.read_text().split("kill n1 begun")[-2]
+    assert '"invoke"' in before_last_kill
+
+
+def test_run_is_not_complete_if_a_scheduled_fault_never_began(tmp_path, capsys):
+    pause = json.dumps({"at_s": 0, "kind": "pause", "nodes": ["n1"], "for_s": 0.1})
+    (schedule := tmp_path / "faults.jsonl").write_text(f"{pause}\n{pause}\n")
+    words = ["--nodes", "1", "--hard", "--seconds", "0.2", "--schedule", str(schedule)]
+    assert main(["chaos", *words]) == 1
+    assert "verdict\tNOT COMPLETE" in capsys.readouterr().out
+
+
 def test_failed_chaos_run_keeps_history_and_logs_and_prints_their_paths(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from kvclient.testing import cluster as kit
 from kvclient.testing.files import KitError
-from kvclient.testing.history import History
-from kvclient.testing.run import Outcome, judged
-from kvclient.testing.schedule import Fault, render
+from kvclient.testing.schedule import render
 from kvnode.cli.argument_types import words
 from kvnode.cli.arguments import parse
 from kvnode.cli.commands import COMMANDS
@@ -77,18 +74,9 @@ def test_a_fault_that_would_begin_after_the_load_is_refused(tmp_path: Path) -> N
     path.write_text(json.dumps({"at_s": 30, "kind": "kill", "nodes": ["n2"], "for_s": 4.5}))
     with pytest.raises(UsageError, match=r"n2 at 30 s would never start.*--seconds 35 to cover"):
         plan("--schedule", str(path), "--seconds", "30")
-    assert plan("--schedule", str(path), "--seconds", "31").is_exact
-
-
-def test_a_verdict_needs_all_scheduled_faults_or_at_least_one_random_fault() -> None:
-    kill, cut = Fault(at_s=1, kind="kill", nodes=("n1",)), Fault(at_s=9, kind="halves")
-    verdict = judged(History())
-    some, none = Outcome(verdict, 0.1, (kill,), (cut,)), Outcome(verdict, 0.1, (), (kill, cut))
-    by_chance = plan("--seed", "7")
-    exact = replace(by_chance, is_exact=True)
-    assert [by_chance.is_tried(one) for one in (some, none)] == [True, False]
-    assert [exact.is_tried(one) for one in (some, none)] == [False, False]
-    assert exact.is_tried(Outcome(verdict, 0.1, (kill, cut)))
+    exact = plan("--schedule", str(path), "--seconds", "31")
+    assert exact.is_exact
+    assert [fault.end_s for fault in exact.faults] == [31]
 
 
 TWO = "\n".join(json.dumps({"at_s": 1, "kind": "kill", "nodes": [name]}) for name in ("n1", "n2"))

@@ -180,13 +180,10 @@ def test_a_run_that_never_converged_is_not_complete(capsys: pytest.CaptureFixtur
 
 def test_faults_that_never_started_are_reported(capsys: pytest.CaptureFixture[str]) -> None:
     outcome = Outcome(verdict(), 0.1, (KILL,), (HALVES,))
-    show_outcome(outcome, Load(), is_tried=False)
     show_outcome(outcome, Load())
     output = capsys.readouterr().out.splitlines()
-    assert output.count("faults\t1 kill; 1 of 2 never began") == 2
-    assert [line for line in output if "verdict" in line] == [
-        "verdict\tNOT COMPLETE", "verdict\tsound",
-    ]  # fmt: skip
+    assert "faults\t1 kill; 1 of 2 never began" in output
+    assert output[-1] == "verdict\tNOT COMPLETE"
 
 
 def test_unread_keys_are_reported_and_make_the_run_incomplete(
