@@ -33,7 +33,7 @@ COMMANDS: dict[str, Command] = {
 
 GROUPS: dict[str, tuple[str, ...]] = {
     "Get started": ("demo", "completion"),
-    "Run a cluster": ("up", "down", "start", "kill", "serve", "config"),
+    "Run a cluster": ("up", "down", "start", "restart", "kill", "logs", "serve", "config"),
     "Read and write": (
         "get", "put", "delete", "incr", "next", "touch", "ttl", "keys", "count", "collections",
         "range", "watch",
@@ -51,6 +51,10 @@ GROUPS: dict[str, tuple[str, ...]] = {
         "inspect",
     ),
     "Secure a cluster": ("certs", "user list", "user add", "user alter", "user remove"),
+    "Inject faults on this machine": (
+        "fault pause", "fault resume", "fault isolate", "fault partition", "fault slow",
+        "fault wipe", "fault heal",
+    ),
     "Benchmark and test": ("bench", "chaos"),
 }  # fmt: skip
 """The command names under each heading of `kvnode --help`."""
@@ -64,6 +68,20 @@ ALIASES = {
     "scan": "keys",
 }
 """Command names that are familiar from other databases."""
+
+HINTS = {
+    "stop": "`kvnode down` stops all nodes, and `kvnode kill ID --signal TERM` stops one",
+    "version": "write `kvnode --version`",
+    "pause": "write `kvnode fault pause ID`",
+    "resume": "write `kvnode fault resume ID`",
+    "isolate": "write `kvnode fault isolate ID`",
+    "partition": "write `kvnode fault partition halves`",
+    "slow": "write `kvnode fault slow ID MS`",
+    "wipe": "write `kvnode fault wipe ID`",
+    "heal": "write `kvnode fault heal`",
+    "fault kill": "write `kvnode kill ID`",
+}
+"""What to write in place of commands that users expect, but that do not exist."""
 
 
 def all_parsers() -> dict[str, Parser]:

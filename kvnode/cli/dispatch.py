@@ -13,7 +13,7 @@ import sys
 from kvnode import __version__
 from kvnode.cli import interrupts
 from kvnode.cli.arguments import Command, parse
-from kvnode.cli.commands import ALIASES, COMMANDS, GROUPS
+from kvnode.cli.commands import ALIASES, COMMANDS, GROUPS, HINTS
 from kvnode.cli.errors import WRONG_USAGE, UsageError, nearest
 from kvnode.cli.selection import select_cluster
 
@@ -21,14 +21,14 @@ _ABOUT = "kvnode: a leaderless, replicated key-value store"
 _READ_ONLY = (
     "collections", "completion", "conflicts", "count", "get", "hints", "inspect", "keys",
     "keyspace list", "plan", "range", "ring", "status", "ttl", "user list", "verify",
-    "why-not-reaped",
+    "why-not-reaped", "logs",
 )  # fmt: skip
 _LEAVE_CLUSTER_UNCHANGED = (*_READ_ONLY, "backup", "export", "save", "wait-converged", "watch")
 _SET_OWN_OUTCOME = (
     "add", "bench", "delete", "down", "incr", "keyspace alter", "keyspace create", "keyspace drop",
     "kill", "load", "next", "put", "recover", "remove", "repair", "replace", "set", "start",
     "touch", "transfers", "up", "region add", "region remove", "region cut", "region heal",
-    "region delay", "regroup",
+    "region delay", "regroup", "restart", *(name for name in COMMANDS if name.startswith("fault ")),
 )  # fmt: skip
 _OUTCOMES = {
     **dict.fromkeys(_READ_ONLY, "the output is incomplete; nothing was changed"),
@@ -71,6 +71,9 @@ def _run_command(name: str, words: list[str]) -> int:
         raise UsageError(
             f"`set` changes a node; to store a value, run `kvnode put {shlex.join(words)}`"
         )
+    for typed in (name, " ".join([name, *words[:1]])):
+        if typed in HINTS:
+            raise UsageError(f"unknown command {typed!r}: {HINTS[typed]}")
     first = f"{name} "
     seconds = [each.removeprefix(first) for each in COMMANDS if each.startswith(first)]
     if not seconds:

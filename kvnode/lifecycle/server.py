@@ -35,6 +35,7 @@ from kvnode.lifecycle.opening import (
     may_forget_old,
     open_node,
 )
+from kvnode.lifecycle.routes import follow_routes
 from kvnode.lifecycle.termination import end_if_removed, wait_for_disk, watch_for_the_end
 from kvnode.lifecycle.warm_start import WarmStart
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
@@ -131,7 +132,7 @@ class Server:
         self._limits = limits = config.limits
         self._partial_messages = PartialMessages(limits.clients_bytes)
         self._listen = listen
-        self._overrides = overrides
+        self._overrides = dict(overrides)
         self._watchdog = Watchdog(self._on_away, away_s=limits.silence_ms / 1_000)
         # Each job failure was logged as an alarm just before the process restarted itself.
         self._alarms = sum(failure.failures for failure in node.jobs.failures.values())
@@ -212,6 +213,8 @@ class Server:
             )
             self._redis.host.relay.queues = self._links.publication_queues
             self._redis.host.neighbours = LinkedNeighbours(self._links.calls_to)
+            routing = tasks.create_task(follow_routes(self._links, self._overrides))
+            await asyncio.sleep(0)  # The task reads the routes before any peer is dialled.
             try:
                 await self._serve(stop)
             finally:
@@ -219,6 +222,7 @@ class Server:
                 if self._exporter is not None:  # the process ends without running exit handlers
                     self._pump.tracing.close()
                     self._exporter.close()
+            routing.cancel()
             watch.cancel()
 
     def _assemble(self, codec: PeerCodec) -> None:

@@ -47,6 +47,7 @@ SAFE = {
     "cannot be dropped; delete its keys instead": "the user asked to drop these keys",
     "remove its rights instead": "the user asked to remove the administrator",
     "Move a node's data to other nodes and remove it": "what the command does",
+    "Kill nodes and delete their data": "what the command does, and only in a local cluster",
     "name the members that are permanently lost": "one that answers is refused",
     "Kill {}, and put fig": "the demo reports what it did to its own temporary node",
     # Advice about cluster keys and node identities, and descriptions of flags.

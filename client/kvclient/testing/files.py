@@ -83,13 +83,7 @@ class NodeFiles:
 
     def wipe(self) -> None:
         """Delete the node's data, but keep its logs."""
-        if not self.folder.exists():
-            return
-        for path in sorted(self.folder.iterdir()):
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            elif not path.name.startswith(LOG):
-                path.unlink()
+        wipe_folder(self.folder)
 
     def suffer(self, fault: str, amount_ms: float) -> None:
         """Inject a fault into the node.
@@ -101,6 +95,17 @@ class NodeFiles:
         draft = self.faults / f"{fault}.new"
         draft.write_text(f"{amount_ms}\n")
         draft.replace(self.faults / fault)
+
+
+def wipe_folder(folder: Path) -> None:
+    """Delete everything but the logs in the data directory `folder`, if it exists."""
+    if not folder.exists():
+        return
+    for path in sorted(folder.iterdir()):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        elif not path.name.startswith(LOG):
+            path.unlink()
 
 
 def make_folder(

@@ -56,6 +56,9 @@ class NewNodes:
                 self._take_away(cluster)
             for name in self._blocks:
                 self._mark(name).unlink(missing_ok=True)
+            if self.may_have_joined and cluster.has_relay:
+                with cluster.lock():  # The regions of the new nodes are known only now.
+                    cluster.links().apply()
 
     def name_next(self) -> NodeConfig:
         """Choose an id and address for a new node, and reserve them in cluster.toml."""

@@ -19,6 +19,10 @@ from kvnode.cli.argument_types import (
 from kvnode.cli.arguments import Command
 
 _BASE_PORT = 7001
+_WAITING = """\
+The command waits until the nodes serve requests. If one is still catching up a few seconds
+later, the command succeeds with a warning. `kvnode wait-converged` waits for the rest."""
+_REPLACES = "This replaces an earlier partition or isolation. Clients still reach every node."
 
 
 def _up(parser: Parser) -> None:
@@ -44,7 +48,8 @@ def _up(parser: Parser) -> None:
         help="create a cluster that keeps its data only in memory: up to 1 GiB per node, or "
             "memory_store_bytes in cluster.toml",
     )  # fmt: skip
-    parser.add_argument("--detach", action="store_true", help="exit when all nodes are ready")
+    parser.add_argument("--detach", action="store_true", help="exit when all nodes serve requests")
+    parser.epilog = _WAITING
 
 
 def _serve(parser: Parser) -> None:
@@ -110,8 +115,54 @@ def _status(parser: Parser) -> None:
     )  # fmt: skip
 
 
-def _kill(parser: Parser) -> None:
+def _nodes(parser: Parser) -> None:
+    flags.local(parser)
+    parser.add_argument("ids", nargs="+", metavar="ID", help="node ids, such as n1 n2")
+
+
+def _nodes_or_all(parser: Parser) -> None:
+    flags.local(parser)
+    parser.add_argument("ids", nargs="*", metavar="ID", help="node ids (default: all nodes)")
+
+
+def _start(parser: Parser) -> None:
+    _nodes(parser)
+    parser.epilog = _WAITING
+
+
+def _logs(parser: Parser) -> None:
+    _nodes_or_all(parser)
+    parser.add_argument(
+        "-n", "--tail", type=integer("a whole number of lines", 0, 1_000_000), metavar="N",
+        help="print only the last N lines (default: all since each log was last rotated)",
+    )  # fmt: skip
+    parser.add_argument("-f", "--follow", action="store_true", help="print new lines until Ctrl-C")
+
+
+def _isolate(parser: Parser) -> None:
+    _nodes(parser)
+    parser.epilog = _REPLACES
+
+
+def _partition(parser: Parser) -> None:
+    flags.local(parser)
+    parser.add_argument(
+        "groups", nargs="+", metavar="GROUP",
+        help="the sides, such as n1,n2 n3,n4,n5, where a node on no side is isolated; or one "
+            "shape: halves, bridge, ring or isolated",
+    )  # fmt: skip
+    parser.epilog = _REPLACES
+
+
+def _slow(parser: Parser) -> None:
     flags.local_node(parser)
+    parser.add_argument(
+        "ms", type=delay_ms, metavar="MS", help="the milliseconds each way; 0 ends the delay"
+    )
+
+
+def _kill(parser: Parser) -> None:
+    _nodes(parser)
     parser.add_argument(
         "--signal", type=signal_number, default=signal.SIGKILL, metavar="NAME",
         help="KILL (default), TERM, STOP, CONT …",
@@ -159,16 +210,35 @@ def _config(parser: Parser) -> None:
 COMMANDS = {
     "up": Command("Start a cluster on this machine, or its stopped nodes.", "cluster.up:up", _up),
     "down": Command("Stop all nodes of a cluster on this machine.", "cluster.up:down", flags.local),
-    "start": Command("Start a stopped node.", "cluster.up:start", flags.local_node),
-    "kill": Command("Send a signal to one node.", "cluster.up:kill", _kill),
+    "start": Command("Start stopped nodes.", "cluster.nodes:start", _start),
+    "restart": Command(
+        "Stop nodes gracefully, all at once, and start them again.", "cluster.nodes:restart", _start
+    ),
+    "kill": Command("Send a signal to nodes.", "cluster.nodes:kill", _kill),
+    "logs": Command("Print the logs of nodes on this machine.", "cluster.logs:logs", _logs),
+    "fault pause": Command(
+        "Suspend nodes, as if their machines hung.", "cluster.faults:pause", _nodes
+    ),
+    "fault resume": Command("Resume paused nodes.", "cluster.faults:resume", _nodes_or_all),
+    "fault isolate": Command(
+        "Cut nodes off from all other nodes.", "cluster.faults:isolate", _isolate
+    ),
+    "fault partition": Command(
+        "Split the network between the nodes.", "cluster.faults:partition", _partition
+    ),
+    "fault slow": Command(
+        "Delay a node's traffic with the other nodes.", "cluster.faults:slow", _slow
+    ),
+    "fault wipe": Command("Kill nodes and delete their data.", "cluster.faults:wipe", _nodes),
+    "fault heal": Command("End all pauses and network faults.", "cluster.faults:heal", flags.local),
     "region cut": Command(
-        "Cut off a region of a cluster on this machine.", "cluster.region_faults:cut", _region
+        "Cut off a region of a cluster on this machine.", "cluster.faults:cut_region", _region
     ),
     "region heal": Command(
-        "Reconnect the regions that were cut off.", "cluster.region_faults:heal", flags.local
+        "Reconnect the regions that were cut off.", "cluster.faults:heal_regions", flags.local
     ),
     "region delay": Command(
-        "Delay a region of a cluster on this machine.", "cluster.region_faults:delay", _region_delay
+        "Delay a region of a cluster on this machine.", "cluster.faults:delay_region", _region_delay
     ),
     "serve": Command("Run one node in the foreground.", "cluster.serve:serve", _serve),
     "status": Command(

@@ -4,6 +4,7 @@
     DIR/cluster.key    the cluster's id and key           DIR/<id>/node.log  its log
     DIR/cluster.lock   held while nodes are started       DIR/<id>.pid       its process
     DIR/<id>.err       a node's standard error; that of the previous run is in <id>.err.1
+    DIR/.routes/       the peers that each node reaches through the relay of network faults
 
 Invariants:
 - A running node is never started twice, even by two concurrent commands.
@@ -40,20 +41,23 @@ from kvnode.cli.cluster import process
 from kvnode.cli.cluster.node_files import (
     LINKS_FILE,
     ClusterError,
+    InjectedFault,
     LocalNode,
     check_ports,
     exit_reason,
     local_node,
 )
 from kvnode.cli.cluster.process import Process
+from kvnode.cli.errors import UsageError, nearest
 from kvnode.core.settings import Limits
+from kvnode.lifecycle import routes
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import make_folder, write_file
 from kvproto.tls import AUTHORITY, TLS
 
 if TYPE_CHECKING:
-    from kvnode.cli.cluster.region_links import RegionLinks
+    from kvnode.cli.cluster.network import Network
 
 CONFIG_FILE = "cluster.toml"
 # Without -P, a file such as queue.py in the current directory would replace the standard module.
@@ -190,6 +194,15 @@ class LocalCluster:
         """The addresses at which clients reach the nodes."""
         return tuple(node.address for node in self.nodes.values())
 
+    def known(self, ids: Iterable[str]) -> list[str]:
+        """Return the ids without repetitions. Raises: UsageError, if one is not a node's."""
+        names = [*dict.fromkeys(ids)]
+        for name in names:
+            if name not in self.nodes:
+                have, hint = ", ".join(self.nodes), nearest(name, self.nodes)
+                raise UsageError(f"no node {name!r} in this cluster ({have}){hint}")
+        return names
+
     def pids(self) -> dict[str, int | None]:
         """Return the pid of each node, or None for a node that is not running."""
         _reap()
@@ -235,14 +248,20 @@ class LocalCluster:
             _locked(held.fileno(), self.directory, LOCK_TIMEOUT_S + self.stop_timeout_s)
             yield
 
-    def links(self) -> RegionLinks:
-        """Return the simulated links between the regions. The caller must hold the lock."""
-        from kvnode.cli.cluster.region_links import RegionLinks  # noqa: PLC0415 (slow import)
+    def links(self) -> Network:
+        """Return the simulated links between the nodes. Hold the lock to change them."""
+        from kvnode.cli.cluster.network import Network  # noqa: PLC0415 (slow import)
 
-        return RegionLinks(self.directory, self._members.nodes, self.running())
+        return Network(self.directory, self._members.nodes, self.running())
+
+    def faults(self) -> list[InjectedFault]:
+        """Return the pauses and network faults that are in effect."""
+        paused = [name for name, one in self.living().items() if one.is_suspended()]
+        pauses = [InjectedFault("pause", [name], f"{name} is paused") for name in paused]
+        return pauses + (self.links().faults() if self.has_relay else [])
 
     def stop_idle_relay(self) -> None:
-        """Stop the relay between the regions, if there is one and no node is running."""
+        """Stop the relay, if there is one and no node is running."""
         if self.has_relay and not self.living():
             from kvclient.testing.links import DetachedLinks  # noqa: PLC0415 (slow import)
 
@@ -250,7 +269,7 @@ class LocalCluster:
 
     @property
     def has_relay(self) -> bool:
-        """Whether the nodes reach other regions through a relay."""
+        """Whether some links between the nodes lead through a relay."""
         return (self.directory / LINKS_FILE).exists()
 
     def start(self, ids: Iterable[str]) -> tuple[str, ...]:
@@ -266,11 +285,14 @@ class LocalCluster:
             missing = [self.nodes[name] for name in ids if name not in running]
             for node in missing:
                 check_ports(node)
-            peers = self.links().connect([node.id for node in missing]) if self.has_relay else {}
+            if self.has_relay:
+                self.links().apply()
             for node in missing:
+                if not self.has_relay:
+                    node.routes.path.unlink(missing_ok=True)
                 # Do not stop between starting a node and writing its pid file.
                 with interrupts.deferred():
-                    self._spawn(node, peers.get(node.id, ()))
+                    self._spawn(node)
         return tuple(node.id for node in missing)
 
     def wait_ready(
@@ -392,10 +414,10 @@ class LocalCluster:
             if not isinstance(status, str) and status.node == name and status.state == "refusing"
         }
 
-    def _spawn(self, node: LocalNode, options: Sequence[str]) -> None:
+    def _spawn(self, node: LocalNode) -> None:
         _make_folder(node.folder)
         try:
-            child = self._run(node, options)
+            child = self._run(node)
             try:
                 started = process.observed(child.pid)
                 # None means that the node exited immediately, which `wait_ready` reports.
@@ -407,19 +429,19 @@ class LocalCluster:
         except OSError as error:
             raise ClusterError(f"{node.id} cannot be started: {error}") from error
 
-    def _run(self, node: LocalNode, options: Sequence[str]) -> subprocess.Popen[bytes]:
+    def _run(self, node: LocalNode) -> subprocess.Popen[bytes]:
         configuration = self.directory / CONFIG_FILE
         arguments = ["--node", node.id, "--config", str(configuration), "--data", str(node.folder)]
         with suppress(FileNotFoundError):
             node.stderr_file.replace(f"{node.stderr_file}.1")
         with node.stderr_file.open("wb") as stderr:
             child = subprocess.Popen(
-                [*self._program, *arguments, *options],
+                [*self._program, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,  # The node also writes its log to node.log.
                 stderr=stderr,
                 start_new_session=True,
-                env=_environment(),
+                env=_environment() | {routes.VARIABLE: str(node.routes.path)},
             )
         _CHILDREN[child.pid] = child
         return child

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from kvnode.cli.cluster import process
 from kvnode.cli.cluster.process import Process
+from kvnode.lifecycle.routes import RouteFile
 from kvnode.runtime.settings.config import ClusterConfig, NodeConfig
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, http_address
 from kvnode.runtime.sockets import listen
@@ -24,7 +25,7 @@ from kvproto.tls import TLS
 JOINING_SUFFIX = ".waits"
 """The suffix of a marker file for a local node that has been created but has not joined yet."""
 LINKS_FILE = "links.json"
-"""The file of a cluster whose regions are connected through a relay."""
+"""The file of a cluster that has links through a relay."""
 _READY_ANSWER_S = 0.5
 _TAIL_BYTES = 8192
 _LEAVING_S = 2.0
@@ -33,6 +34,15 @@ _POLL_S = 0.05
 
 class ClusterError(Exception):
     """An operation on the local cluster failed. The message is one line for the user."""
+
+
+@dataclass(frozen=True, slots=True)
+class InjectedFault:
+    """A fault that is in effect. The fields appear in `kvnode status --json`."""
+
+    kind: str
+    nodes: list[str]
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +85,11 @@ class LocalNode:
     def stderr_file(self) -> Path:
         """The file with the node's standard error, which says why it exited."""
         return self.pid_file.with_suffix(".err")
+
+    @property
+    def routes(self) -> RouteFile:
+        """The file that says which peers the node reaches through the relay."""
+        return RouteFile(self.pid_file.parent.absolute() / ".routes" / f"{self.id}.json")
 
     def process(self) -> Process | None:
         """Return the node's process, or None if it is not running."""

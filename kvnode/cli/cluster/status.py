@@ -10,14 +10,15 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 from kvclient._admin.transfers import Transfers, transfers_of
 from kvnode.cli import admin_rpc, terminal
-from kvnode.cli.arguments import Arguments
+from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster import ring_picture, target
 from kvnode.cli.cluster.job_warnings import JobWarnings
 from kvnode.cli.cluster.local import LocalCluster
+from kvnode.cli.cluster.node_files import InjectedFault
 from kvnode.cli.cluster.quorum_check import require_quorums
 from kvnode.cli.errors import CommandError
 from kvnode.core.ring.headroom import ReplicaOverlap
@@ -142,7 +143,13 @@ def status(arguments: Arguments) -> int:
     nodes = mark_isolated(nodes)
     statuses = [node.status for node in nodes if node.status]
     known = admin_rpc.topology(node.address for node in nodes if node.status)
-    _show(name, nodes, known, as_json=arguments.json)
+    faults = _injected_faults(arguments, known)
+    _show(name, nodes, known, faults, as_json=arguments.json)
+    if faults and not arguments.json:
+        sys.stdout.flush()
+        lines = [f"injected fault: {fault.text}" for fault in faults]
+        lines.append(f"`{command_line('fault heal', arguments.data)}` ends all injected faults")
+        print("\n".join(lines), file=sys.stdout if terminal.is_terminal() else sys.stderr)
     if arguments.check or arguments.can_stop:
         sys.stdout.flush()
         if known is None:
@@ -152,8 +159,20 @@ def status(arguments: Arguments) -> int:
     return 0
 
 
+def _injected_faults(arguments: Arguments, known: kv_pb2.Topology | None) -> list[InjectedFault]:
+    """Return the faults of the local cluster, unless the seeds belong to another cluster."""
+    if arguments.seeds and (known is None or known.cluster_id != target.own_id(arguments.data)):
+        return []
+    return LocalCluster(arguments.data).faults()
+
+
 def _show(
-    name: str, nodes: Sequence[Node], known: kv_pb2.Topology | None, *, as_json: bool
+    name: str,
+    nodes: Sequence[Node],
+    known: kv_pb2.Topology | None,
+    faults: Sequence[InjectedFault],
+    *,
+    as_json: bool,
 ) -> None:
     statuses = [node.status for node in nodes if node.status]
     epoch = max((each.epoch for each in statuses), default=None)
@@ -163,7 +182,8 @@ def _show(
         entries = [node.as_json() for node in nodes]
         reported = {"cluster": name, "epoch": epoch, "nodes": entries, "transfers": _counts(moving)}
         between = {"region_links": [link._asdict() for link in links]} if links else {}
-        print(json.dumps(reported | between, indent=2))
+        injected = {"faults": [*map(asdict, faults)]} if faults else {}
+        print(json.dumps(reported | between | injected, indent=2))
         return
     rows = [node.as_row() for node in nodes]
     columns, cut_off = [*_COLUMNS], set()

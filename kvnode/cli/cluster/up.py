@@ -1,4 +1,4 @@
-"""`kvnode up`, `down`, `start` and `kill`: start and stop the nodes of a local cluster.
+"""`kvnode up` and `down`: start and stop all nodes of a local cluster.
 
 Invariants:
 - An existing cluster keeps its configuration. An option that contradicts it is an error.
@@ -25,9 +25,10 @@ from pathlib import Path
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster import process
-from kvnode.cli.cluster.local import CONFIG_FILE, KILL_TIMEOUT_S, LocalCluster
-from kvnode.cli.cluster.node_files import ClusterError, LocalNode, refuse_taken_ports
-from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nearest
+from kvnode.cli.cluster.local import CONFIG_FILE, LocalCluster
+from kvnode.cli.cluster.node_files import ClusterError, refuse_taken_ports
+from kvnode.cli.cluster.starting import wait_started, warn_of_ignored_settings
+from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvproto.tls import AUTHORITY_KEY
@@ -35,7 +36,6 @@ from kvproto.url import VARIABLE, format_url
 
 _WATCH_S = 0.1
 _MEMORY_BYTES = 1 << 30
-_REJOIN_S, _REJOIN_POLL_S = 3.0, 0.05
 
 
 def up(arguments: Arguments) -> int:
@@ -52,7 +52,7 @@ def up(arguments: Arguments) -> int:
         failed = _bring_up(cluster)
         if not cluster.running():
             return FAILED
-        _warn_of_ignored_settings(cluster)
+        warn_of_ignored_settings(cluster)
         # Read the pids before printing them, so that a node killed right afterwards is reported.
         known = cluster.pids()
         _show_nodes(cluster, known)
@@ -94,78 +94,6 @@ def down(arguments: Arguments) -> int:
     if killed:
         print(f"{terminal.count(killed, 'node')} did not stop in time and had to be killed")
     return 0
-
-
-def start(arguments: Arguments) -> int:
-    """Start one node and wait until it is ready."""
-    cluster = LocalCluster.open(arguments.data)
-    name = _known(cluster, arguments.id)
-    began = time.monotonic()
-    interrupts.set_outcome(
-        lambda: (
-            f"{name} is running, but may not be ready yet"
-            if name in cluster.living()
-            else f"{name} is not running"
-        )
-    )
-    started = cluster.start([name])
-    woken = cluster.wake([name])
-    failed = cluster.wait_ready(
-        [name], on_delay=lambda _, why: print(f"kvnode: waiting for {name}: {why}", file=sys.stderr)
-    )
-    if failed:
-        raise CommandError(f"{name} {failed[name]}")
-    pid = cluster.pids()[name]
-    how = "was suspended and has resumed" if woken else "is already running"
-    why = _why_still_rejoining(cluster.nodes[name])
-    if started:
-        how = f"{'serving' if why else 'ready'} in {terminal.seconds(time.monotonic() - began)}"
-    print(f"{name} {how} (pid {pid})")
-    if why:
-        print(f"kvnode: do not stop another node until {name} is ready: {why}", file=sys.stderr)
-    _warn_of_ignored_settings(cluster)
-    return 0
-
-
-def _why_still_rejoining(node: LocalNode) -> str | None:
-    """Give a serving node a moment to become ready, and return its reason if it does not."""
-    deadline = time.monotonic() + _REJOIN_S
-    while (why := node.why_not_ready()) and time.monotonic() < deadline:
-        time.sleep(_REJOIN_POLL_S)
-    return why
-
-
-def kill(arguments: Arguments) -> int:
-    """Send a signal to one node. After SIGKILL or SIGTERM, wait until it exits."""
-    cluster = LocalCluster.open(arguments.data)
-    name = _known(cluster, arguments.id)
-    number = signal.Signals(arguments.signal)
-    running = cluster.nodes[name].process()
-    with interrupts.deferred():
-        if running is None or not running.send(number):
-            again = command_line(f"start {name}", arguments.data)
-            raise CommandError(f"{name} is not running: `{again}` starts it")
-        if number == signal.SIGTERM:
-            running.send(signal.SIGCONT)  # A suspended process cannot handle SIGTERM.
-        interrupts.set_outcome(f"{name} got {number.name}, and may still be running")
-    wait_s = cluster.stop_timeout_s if number == signal.SIGTERM else KILL_TIMEOUT_S
-    if number in {signal.SIGKILL, signal.SIGTERM} and not running.wait(wait_s):
-        raise CommandError(f"{name} (pid {running.pid}) is still running after {wait_s:.0f} s")
-    print(f"{name} (pid {running.pid}) got {number.name}")
-    return 0
-
-
-def _warn_of_ignored_settings(cluster: LocalCluster) -> None:
-    from kvnode.cli.cluster import config_file  # noqa: PLC0415 (slow import, so start nodes first)
-
-    config_file.warn_of_ignored_settings(cluster)
-
-
-def _known(cluster: LocalCluster, name: str) -> str:
-    if name not in cluster.nodes:
-        have = ", ".join(cluster.nodes)
-        raise UsageError(f"no node {name!r} in this cluster ({have}){nearest(name, cluster.nodes)}")
-    return name
 
 
 # ---- opening or creating the cluster ----
@@ -338,18 +266,18 @@ def _bring_up(cluster: LocalCluster) -> dict[str, str]:
     if woken := cluster.wake(already):
         print(f"resumed suspended nodes: {', '.join(woken)}", flush=True)
     with _progress(cluster, started) as show_state:
-        failed = cluster.wait_ready(
-            cluster.nodes, on_ready=lambda name: show_state(name, "ready", time.monotonic() - began)
+        outcome = wait_started(
+            cluster,
+            cluster.nodes,
+            lambda name, state: show_state(name, state, time.monotonic() - began),
         )
-        for name in failed:
-            show_state(name, "down", time.monotonic() - began)
-    for name, reason in failed.items():
-        print(f"kvnode: {name} {reason}", file=sys.stderr)
-    if not failed and started:
+    if not outcome.failed and started:
         took = terminal.seconds(time.monotonic() - began)
-        print(f"{terminal.count(len(started), 'node')} ready in {took}")
+        state = "serving" if outcome.rejoining.keys() & started else "ready"
+        print(f"{terminal.count(len(started), 'node')} {state} in {took}")
     sys.stdout.flush()
-    return failed
+    outcome.warn()
+    return outcome.failed
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -372,8 +300,8 @@ def _progress(cluster: LocalCluster, names: Sequence[str]) -> Iterator[ShowState
 def _print_state(
     cluster: LocalCluster, names: Sequence[str], name: str, state: str, after_s: float
 ) -> None:
-    if name in names and state == "ready":
-        print(f"{name}\t{cluster.nodes[name].address}\tready after {terminal.seconds(after_s)}")
+    if name in names and state != "down":
+        print(f"{name}\t{cluster.nodes[name].address}\t{state} after {terminal.seconds(after_s)}")
         sys.stdout.flush()
 
 
@@ -392,9 +320,9 @@ def _live(cluster: LocalCluster, names: Sequence[str]) -> Iterator[ShowState]:
     def show_state(name: str, state: str, after_s: float) -> None:
         if name not in spinners:
             return
-        mark, style = ("✓", "green") if state == "ready" else ("✗", "red")
+        mark, style = ("✓", "green") if state != "down" else ("✗", "red")
         spinners[name].frames = [mark]
-        word = f"{state} after {terminal.seconds(after_s)}" if state == "ready" else state
+        word = f"{state} after {terminal.seconds(after_s)}" if state != "down" else state
         spinners[name].update(text=Text(word, style), style=style)
 
     with Live(grid, console=terminal.console(), refresh_per_second=20):

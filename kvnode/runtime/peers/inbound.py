@@ -257,7 +257,7 @@ class InboundLinks:
         self._on_publications = on_publications
         self._on_call, self._on_notice = on_call, on_notice
         self._on_heartbeat, self._on_dialled = on_heartbeat, on_dialled
-        self._overrides = overrides or {}
+        self._overrides = {} if overrides is None else overrides
         self._streams: dict[tuple[NodeNumber, str], InboundLink] = {}
         self.is_draining = False
 

@@ -156,6 +156,13 @@ class Links:
         self._pump.latches.refresh()
         self.beat()  # the heartbeat carries the new topology
 
+    def reconnect(self, ids: Collection[str]) -> None:
+        """Replace the links to these peers, whose entries in `overrides` have changed."""
+        if moved := [number for number, peer in self.peers.items() if peer.id in ids]:
+            for number in moved:
+                self._drop(number, "its route changed")
+            self.follow(self._identity.topology)
+
     def send(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
         """Send requests and replies to a node. They are dropped if there is no link to it."""
         if REQUESTS.isdisjoint(map(type, messages)):

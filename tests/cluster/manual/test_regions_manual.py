@@ -51,7 +51,8 @@ def test_a_region_is_cut_off_returns_is_lost_and_is_replaced(tmp_path):
                 if comment.startswith("prints "):
                     assert printed.strip() == comment.removeprefix("prints "), line
 
-            assert "does not reach n7 through the relay" in run("region", "cut", "ap", status=1)
+            run("region", "cut", "ap")
+            run("get", "visits", "--consistency", "each", "--timeout", "1", status=1)
             assert "no region 'us'" in run("region", "cut", "us", status=2)
             assert DetachedLinks(directory).is_running()
             run("down")

@@ -182,3 +182,17 @@ def test_a_traceback_is_printed_only_with_kvnode_debug() -> None:
     done = called(["get", "k", "--data", "/nowhere"], KVNODE_DEBUG="1")
     assert "Traceback" in done.stderr
     assert "Traceback" not in called(["get", "k", "--data", "/nowhere"], KVNODE_DEBUG="").stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("stop", "down"),
+        ("pause n1", "fault pause"),
+        ("version", "--version"),
+        ("fault kill", "kill"),
+    ],
+)
+def test_a_command_that_users_expect_says_what_to_write(run, typed, meant):
+    status, _, error = run(*typed.split())
+    assert (status, f"`kvnode {meant}" in error) == (2, True)
