@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvnode.core.jobs.rejoin.contact import ContactCheck
 from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.quorum.read import ReadOp
 from kvnode.core.requests.quorum.replies import ReadReplies
@@ -33,3 +34,9 @@ def _slow_repair() -> Sequence[Place]:
 def _relay() -> Sequence[Place]:
     """A fallback node passes a write on, but does not return what the replicas have merged."""
     return [(HintRelay, "_with_records", lambda self, key, reply, responses: reply)]
+
+
+@mutant("a contact report is never sent", breaks="liveness-becomes-ready")
+def _report() -> Sequence[Place]:
+    """A node that has started keeps waiting for its peers to confirm that they reach it."""
+    return [(ContactCheck, "on_request", lambda self, peer, request, out: None)]

@@ -51,9 +51,9 @@ def _run_fault(world: Cluster, faults: Faults, fault: Fault) -> None:
     faults.end_all()
 
 
-def await_readiness(world: Cluster) -> None:
+def await_readiness(world: Cluster, within_us: int = _READY_WITHIN_US) -> None:
     """Run until every node is ready."""
-    for _ in range(_READY_WITHIN_US // _POLL_US):
+    for _ in range(within_us // _POLL_US):
         world.run(_POLL_US)
         reasons = {node: _why_not_ready(world, host) for node, host in world.hosts.items()}
         if not any(reasons.values()):

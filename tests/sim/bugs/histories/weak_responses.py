@@ -14,6 +14,7 @@ from tests.sim.scenarios.clusters import KEY, NAME, SLOPPY, cluster_of, held
 from tests.sim.scenarios.stage import SECOND_US, Stage, is_exchange, is_handoff, is_write
 from tests.sim.workloads.cleanup_plans import SHORT_LIMITS
 from tests.sim.world.keys import storage_key
+from tests.sim.world.single_faults import await_readiness
 
 
 def _play(script, seed: int, key=NAME, **limits) -> None:
@@ -104,3 +105,9 @@ def stale_replica_counts_while_it_reaches_only_fallback_nodes(stage: Stage) -> N
     stage.run(2)
     second = counters.add(stage.client(stale), "default", "#0", timeout_us=SECOND_US)
     stage.until(lambda: second.outcome == OK)
+
+
+@finds("a contact report is never sent")
+def node_restarts_and_becomes_ready(stage: Stage) -> None:
+    stage.restart(stage.nodes[0])
+    await_readiness(stage.world, within_us=3 * SECOND_US)
