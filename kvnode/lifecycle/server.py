@@ -59,6 +59,7 @@ from kvnode.runtime.clients.rights.permits import AuthorizingValidator
 from kvnode.runtime.clients.service import SERVICE as CLIENTS
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
+from kvnode.runtime.clock import watch_for_jumps
 from kvnode.runtime.disk.readers import BRIEF_WAIT_S
 from kvnode.runtime.grpc_wire import QUIET_MS
 from kvnode.runtime.listener import Listener
@@ -268,6 +269,7 @@ class Server:
             begin_span=None if self._exporter is None else self._exporter.begin_span,
             read_wait_s=BRIEF_WAIT_S,
         )
+        watch_for_jumps(pump.correct_clock)
         self._clients = ClientService(
             self.node,
             self._validator,

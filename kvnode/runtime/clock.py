@@ -15,12 +15,17 @@ import asyncio
 import time
 from collections.abc import Callable
 from typing import Protocol
+from weakref import WeakMethod
 
+from kvnode.core.membership.liveness.clock_skew import NEWS_MS
 from kvnode.core.messages.events import Instant
 
 
 class _Wall:
     skew_ms = correction_ms = 0
+    offset_ms = 0
+    """The machine's wall-clock time minus its monotonic time, as of the last jump."""
+    on_jump: WeakMethod[Callable[[], None]] | None = None
 
 
 def now_us() -> Instant:
@@ -31,7 +36,18 @@ def now_us() -> Instant:
 
 def wall_ms() -> int:
     """Return the corrected wall-clock time in milliseconds since 1970."""
-    return time.time_ns() // 1_000_000 + _Wall.skew_ms + _Wall.correction_ms
+    shown_ms = time.time_ns() // 1_000_000 + _Wall.skew_ms
+    offset_ms = shown_ms - time.monotonic_ns() // 1_000_000
+    if not -NEWS_MS <= offset_ms - _Wall.offset_ms <= NEWS_MS:
+        _Wall.offset_ms = offset_ms
+        if _Wall.on_jump is not None and (correct := _Wall.on_jump()) is not None:
+            correct()
+    return shown_ms + _Wall.correction_ms
+
+
+def watch_for_jumps(correct: Callable[[], None]) -> None:
+    """Let `correct` run before anyone reads a clock that has jumped, as a TTL must not use it."""
+    _Wall.on_jump = WeakMethod(correct)
 
 
 def machine_ms() -> int:

@@ -111,7 +111,7 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
             if isinstance(reply, KVError):
                 raise reply
             return seconds_of_pttl(reply)
-        return _seconds_left(operation, self._connection.wall_ms())
+        return _seconds_left(operation, self._connection.responder_ms())
 
 
 def _seconds_left(operation: Operation, wall_ms: int) -> float | None:

@@ -65,6 +65,7 @@ class HybridClock:
         "_last",
         "_max_skew_ms",
         "_offsets",
+        "_reported_ms",
         "_slept_s",
         "_until",
     )
@@ -88,6 +89,8 @@ class HybridClock:
         `_before`.
         """
         self._before: dict[int, int] = {}
+        self._reported_ms = 0
+        """The offset in the latest report of any node."""
 
     @property
     def is_set(self) -> bool:
@@ -116,7 +119,7 @@ class HybridClock:
         if at_ms >= self._until:
             self._before = self._offsets if at_ms < self._until + self._fresh_ms else {}
             self._offsets, self._until = {}, at_ms + self._fresh_ms
-        ahead_ms = wall_ms - at_ms
+        self._reported_ms = ahead_ms = wall_ms - at_ms
         known_ms = self._offsets.get(node, ahead_ms - 1)
         if ahead_ms - self._ahead_ms > _STEP_MS and self._has_stepped(node, ahead_ms):
             self._offsets, self._before = {}, {}
@@ -155,6 +158,12 @@ class HybridClock:
     def wall_ms(self, now: float) -> int:
         """Return the nodes' estimated wall-clock time in Unix ms, by which they expire values."""
         return int((now + self._slept_s()) * 1000) + self._ahead_ms
+
+    @property
+    def unconfirmed_step_ms(self) -> int:
+        """A step of the nodes' time that the latest response shows, but `wall_ms` does not yet."""
+        step_ms = self._reported_ms - self._ahead_ms
+        return step_ms if abs(step_ms) > _STEP_MS else 0
 
     def tick(self, now: float, *, above: int = 0, count: int = 1) -> int:
         """Return a timestamp above all earlier ones and above `above`.

@@ -148,6 +148,11 @@ class AsyncConnection(AsyncConnectionBase):
         assert self.cluster is not None
         return self.cluster.engine.clock.wall_ms(asyncio.get_running_loop().time())
 
+    def responder_ms(self) -> int:
+        """Like `wall_ms`, but trust the latest response if the nodes' clocks have stepped."""
+        assert self.cluster is not None
+        return self.wall_ms() + self.cluster.engine.clock.unconfirmed_step_ms
+
     async def close(self) -> None:
         """Disconnect, if connected. Raises RuntimeError if called from another event loop."""
         notice_fork()

@@ -187,6 +187,10 @@ class Connection(ConnectionBase):
         """Return the cluster's wall-clock time in ms since 1970."""
         return self.cluster.engine.clock.wall_ms(self.thread.loop.time())
 
+    def responder_ms(self) -> int:
+        """Like `wall_ms`, but trust the latest response if the nodes' clocks have stepped."""
+        return self.wall_ms() + self.cluster.engine.clock.unconfirmed_step_ms
+
     @property
     def names(self) -> responses.AckNames:
         """The cache that decodes which nodes acknowledged a write, for the current topology."""

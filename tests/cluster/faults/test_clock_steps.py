@@ -3,6 +3,7 @@
 from contextlib import ExitStack, suppress
 
 import pytest
+import redis
 
 from kvclient.testing import Cluster, KitError
 from tests.support.processes.nodes import until
@@ -48,3 +49,24 @@ def test_a_ttl_counts_from_the_nodes_time_after_their_clocks_step_forward(step_s
                     keyspace = db.keyspace("brief" if "default" in name else "default")
                     assert keyspace.get(name) == b"1", name
                     assert TTL_S / 2 < (keyspace.ttl(name) or 0) <= TTL_S + 1, name
+
+
+def test_a_ttl_is_right_at_the_moment_when_one_clock_jumps():
+    with Cluster(3, links=False) as cluster, cluster.client(timeout=30) as db:
+        for offset_s in (30, 0, -30, 0):
+            cluster.skew("n1", 1_000 * offset_s)
+            for number in range(60):
+                db.put(key := f"{offset_s}:{number}", b"1", ttl=TTL_S)
+                assert 0 < (db.ttl(key) or 0) <= TTL_S + 2
+
+
+def test_a_connected_client_reads_the_right_ttl_after_all_clocks_step_back():
+    with Cluster(3, links=False) as cluster, cluster.client(timeout=30) as db:
+        db.put("k", b"1", ttl=100)
+        db.get_many(map(str, range(30)))
+        for node in cluster.ids:
+            cluster.skew(node, -50_000)
+        for node in cluster.ids:
+            with redis.Redis("127.0.0.1", cluster.node(node).port) as other:
+                until(lambda: other.ttl("k") > 110)
+        assert db.ttl("k") > 105

@@ -27,6 +27,8 @@ class FakeConnection:
     def wall_ms(self) -> int:
         return NOW_MS
 
+    responder_ms = wall_ms
+
 
 class AsyncFakeConnection(FakeConnection):
     async def finish(  # type: ignore[override]
