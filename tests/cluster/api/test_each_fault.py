@@ -72,13 +72,22 @@ def test_a_write_has_the_effect_that_its_outcome_states(kit, db, name):
     assert found == OF_A_WRITE
 
 
-@pytest.mark.parametrize("method", ["get", "get_latest", "keys"])
+@pytest.mark.parametrize("method", ["get", "get_latest"])
 def test_a_read_is_refused_or_times_out(kit, db, method):
     errors = []
     for fault in kit.each_fault():
         with fault:
-            errors.append(error_of(lambda: [*(getattr(db, method)("k") or ())]))
+            errors.append(error_of(getattr(db, method), "k"))
     assert errors == [None, Unavailable, Timeout]
+
+
+def test_a_scan_also_fails_midway(kit, db):
+    results = []
+    for fault in kit.each_fault():
+        db.put_many(dict.fromkeys("abc", b"v"))
+        with fault:
+            results.append((error_of((keys := []).extend, db.keys()), len(keys)))
+    assert results[:4] == [(None, 3), (Unavailable, 0), (Timeout, 0), (Unavailable, 1)]
 
 
 def test_a_late_put_does_not_replace_a_later_one(kit, db):
@@ -161,12 +170,20 @@ def test_each_call_of_any_thread_and_client_fails_although_keys_are_random(kit):
     assert failed == [0] + [1] * 8
 
 
+def test_a_submitted_method_has_the_line_that_submitted_it(kit, db):
+    for fault in kit.each_fault(only=1):
+        with fault, ThreadPoolExecutor(1) as threads:
+            threads.submit(db.get, "k")
+    assert f"test_each_fault.py:{sys._getframe().f_lineno - 1}" in str(fault)
+
+
 def test_calls_of_concurrent_tasks_fail(kit):
     async def run():
         async with kit.async_client() as db:
             async for fault in kit.async_each_fault():
                 async with fault:
                     await asyncio.gather(db.incr("k"), db.incr("k"), return_exceptions=True)
+                assert not fault.number or f"py:{sys._getframe().f_lineno - 1}" in str(fault)
                 counts.append(await db.get_count("k"))
 
     counts = []
@@ -209,3 +226,14 @@ def test_a_fault_that_never_fires_is_reported(kit, db):
             with fault:
                 if not fault.number:
                     db.get("cached")
+
+
+def test_a_late_write_has_only_the_rights_of_its_client():
+    password = "a long enough password"
+    with Cluster(1, is_secured=True) as secured, secured.client() as admin:
+        admin.create_user("reader", password=password, rights=["read"])
+        with secured.client(user="reader", password=password) as reader:
+            for fault in secured.each_fault():
+                with fault:
+                    assert error_of(reader.put, "k", b"v")
+                assert admin.get("k") is None

@@ -21,7 +21,6 @@ from kvclient._calls import large_values, validation
 from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.async_connection_base import Work
 from kvclient._calls.batches import BatchPart
-from kvclient._calls.commands import Pipeline
 from kvclient._routing.operation import Operation
 from kvclient._sessions.session import Session
 from kvclient.testing.call_faults import requests
@@ -56,9 +55,11 @@ class AsyncInterceptor:
             return None
         timeout_s = validation.timeout_seconds(timeout, connection.timeout_s)
         cluster_id = await connection._run(requests.cluster_id, timeout_s)
-        return (
-            self._script.decide(site, keys, outcomes) if self._script.covers(cluster_id) else None
-        )
+        if not self._script.covers(cluster_id):
+            return None
+        if outcome := self._script.decide(site, keys, outcomes):
+            self._script.credentials = connection._tls
+        return outcome
 
     # ---- gets and puts ----
 
@@ -126,9 +127,7 @@ class AsyncInterceptor:
     ) -> Any:
         request, keys, possible = requests.describe(work)
         if outcome := await self._decide(connection, request, keys, possible, timeout):
-            if not isinstance(pipeline := getattr(work, "__self__", None), Pipeline):
-                raise requests.error_of(outcome, is_write=False)
-            work = partial(requests.fail_pipeline, pipeline, outcome, self._script)
+            work = requests.failing(work, outcome, self._script)
         return await self._real_call(connection, work, timeout, **options)
 
     # ---- leases ----

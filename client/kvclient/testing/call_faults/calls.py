@@ -8,19 +8,25 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Sequence
+from asyncio import BaseEventLoop
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import takewhile
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from kvclient._base.key_names import Name
+from kvclient.testing.call_faults.patches import replace_method
 
 _KEYS_SHOWN = 3
 _LEASES = ("kvclient._api.lease", "kvclient._api.async_lease")
 _BLOCK_METHODS = ("__enter__", "__exit__", "__aenter__", "__aexit__")
+_scheduled_at: ContextVar[tuple[str, int] | None] = ContextVar("scheduled_at", default=None)
 
 
 class Site(NamedTuple):
@@ -58,15 +64,48 @@ def _shown(key: Name) -> str:
 
 def current_site(request: str) -> Site | None:
     """Return the site of the running call, or None if the application did not ask for it."""
-    stack = [frame for frame, _ in walk_stack(inspect.currentframe())]
+    stack = _stack()[1:]  # A frame that refers to itself would keep its callers' objects alive.
     client = [*takewhile(lambda frame: _package(frame) == "kvclient", stack)]
     if any(map(_is_internal, client)):
         return None
     callers = stack[len(client) :] or client[-1:]
-    caller = next(filter(_is_application, callers), callers[0])
+    is_scheduled = _package(callers[0]) in ("asyncio", "concurrent")
+    file, line = (is_scheduled and _scheduled_at.get()) or _application_line(callers)
     names = (frame.f_code.co_name for frame in reversed(client) if not _is_kit(frame))
     method = next((name for name in names if name[0].isalpha() and name != "page"), request)
-    return Site(caller.f_code.co_filename, caller.f_lineno, method, request)
+    return Site(file, line, method, request)
+
+
+def track_scheduling(patches: ExitStack) -> None:
+    """Note the line that starts each task or job, which `gather(db.get(k))` leaves on no stack."""
+
+    def create_task(*arguments: Any, **options: Any) -> Any:
+        return _run_from(_application_line(_stack()), real_create_task, *arguments, **options)
+
+    def submit(pool: ThreadPoolExecutor, /, *arguments: Any, **options: Any) -> Any:
+        return real_submit(pool, _run_from, _application_line(_stack()), *arguments, **options)
+
+    real_create_task = replace_method(patches, BaseEventLoop, "create_task", create_task)
+    real_submit = replace_method(patches, ThreadPoolExecutor, "submit", submit)
+
+
+def _run_from(
+    line: tuple[str, int], function: Callable[..., Any], /, *arguments: Any, **options: Any
+) -> Any:
+    token = _scheduled_at.set(line)
+    try:
+        return function(*arguments, **options)
+    finally:
+        _scheduled_at.reset(token)
+
+
+def _stack() -> list[FrameType]:
+    return [frame for frame, _ in walk_stack(inspect.currentframe())][1:]
+
+
+def _application_line(frames: Sequence[FrameType]) -> tuple[str, int]:
+    frame = next(filter(_is_application, frames), frames[0])
+    return frame.f_code.co_filename, frame.f_lineno
 
 
 def _module(frame: FrameType) -> str:
@@ -92,4 +131,5 @@ def _is_internal(frame: FrameType) -> bool:
 
 def _is_application(frame: FrameType) -> bool:
     is_installed = {"site-packages", "dist-packages"} & {*Path(frame.f_code.co_filename).parts}
-    return not is_installed and _package(frame) not in sys.stdlib_module_names
+    package = _package(frame)
+    return not (is_installed or package == "kvclient" or package in sys.stdlib_module_names)

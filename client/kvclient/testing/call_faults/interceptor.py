@@ -20,7 +20,6 @@ from kvclient._api.lease import Lease
 from kvclient._base.key_names import Name
 from kvclient._calls import large_values, validation
 from kvclient._calls.batches import BatchPart
-from kvclient._calls.commands import Pipeline
 from kvclient._calls.connection import Connection
 from kvclient._calls.connection_base import Work
 from kvclient._routing.operation import Operation
@@ -57,9 +56,11 @@ class Interceptor:
             return None
         timeout_s = validation.timeout_seconds(timeout, connection.timeout_s)
         cluster_id = connection._run(requests.cluster_id, timeout_s)
-        return (
-            self._script.decide(site, keys, outcomes) if self._script.covers(cluster_id) else None
-        )
+        if not self._script.covers(cluster_id):
+            return None
+        if outcome := self._script.decide(site, keys, outcomes):
+            self._script.credentials = connection._tls
+        return outcome
 
     # ---- gets and puts ----
 
@@ -127,9 +128,7 @@ class Interceptor:
     ) -> Any:
         request, keys, possible = requests.describe(work)
         if outcome := self._decide(connection, request, keys, possible, timeout):
-            if not isinstance(pipeline := getattr(work, "__self__", None), Pipeline):
-                raise requests.error_of(outcome, is_write=False)
-            work = partial(requests.fail_pipeline, pipeline, outcome, self._script)
+            work = requests.failing(work, outcome, self._script)
         return self._real_call(connection, work, timeout, **options)
 
     # ---- leases ----

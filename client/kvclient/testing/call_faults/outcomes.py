@@ -15,6 +15,7 @@ class Outcome(StrEnum):
     APPLIED_LATE = "uncertain and applied at the end of the block"
     FIRST_REFUSED = "partly failed: the first item is refused"
     LAST_NEVER_APPLIED = "partly failed: the last item is uncertain and never applied"
+    INTERRUPTED = "partly failed: the scan is refused after one item"
     LEASE_LOST = "the lease is lost"
 
     @property

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
+from kvclient._calls.async_connection_base import Work
 from kvclient._calls.commands import Pipeline, request_of
 from kvclient._calls.connection import Connection
+from kvclient._calls.read_ahead import fetch_page
 from kvclient._routing.kinds import INCREMENT
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal, error_at_deadline
@@ -41,10 +44,25 @@ def describe(work: object) -> tuple[str, list[bytes], list[Outcome]]:
         keys = [*dict.fromkeys(key for each in commands for key in each[1:2])]
         outcomes = possible_outcomes(is_write=is_write, is_batch=is_batch)
         return "write" if is_write else "read", keys, outcomes
-    for request in getattr(work, "args", ()):
-        if isinstance(request, pb.ListRequest):
-            return "scan", [request.collection or request.prefix], possible_outcomes(is_write=False)
+    if (page := _page_request(work)) is not None:
+        outcomes = possible_outcomes(is_write=False)
+        outcomes += [Outcome.INTERRUPTED] * (page.what != pb.LIST_COUNT)
+        return "scan", [page.collection or page.prefix], outcomes
     return "request", [], [Outcome.REFUSED]
+
+
+def _page_request(work: object) -> pb.ListRequest | None:
+    return work.args[0] if isinstance(work, partial) and work.func is fetch_page else None
+
+
+def failing(work: Work[Any], outcome: Outcome, script: Script) -> Work[Any]:
+    """Return what a connection's `call` must run in place of `work`, or raise its error."""
+    if isinstance(pipeline := getattr(work, "__self__", None), Pipeline):
+        return partial(_fail_pipeline, pipeline, outcome, script)
+    if outcome is Outcome.INTERRUPTED and (page := deepcopy(_page_request(work))) is not None:
+        page.limit = 1
+        return partial(fetch_page, page, None)
+    raise error_of(outcome, is_write=False)
 
 
 def error_of(outcome: Outcome, *, is_write: bool) -> KVError:
@@ -78,7 +96,7 @@ async def fail_operation(
     operation.is_done, operation.error = True, error_at_deadline(operation)
 
 
-async def fail_pipeline(
+async def _fail_pipeline(
     pipeline: Pipeline,
     outcome: Outcome,
     script: Script,

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 from typing import Self
 
 from kvclient._api.client import Client
-from kvclient._calls.connection import Connection
 from kvclient.testing.call_faults.async_interceptor import AsyncInterceptor
+from kvclient.testing.call_faults.calls import track_scheduling
 from kvclient.testing.call_faults.interceptor import Interceptor
 from kvclient.testing.call_faults.reports import running_round
 from kvclient.testing.call_faults.requests import deliver
@@ -29,10 +29,10 @@ class Fault:
         number: The number of the fault, from 1. It is 0 in the first round, which has no fault.
     """
 
-    def __init__(self, number: int, planned: Failure | None, connection: Connection) -> None:
+    def __init__(self, number: int, script: Script, connect: Callable[..., Client]) -> None:
         self.number = number
-        self._script = Script(connection.topology.cluster_id, planned)
-        self._connection = connection
+        self._script = script
+        self._connect = connect
         self._patches: ExitStack | None = None
 
     @property
@@ -51,6 +51,7 @@ class Fault:
         if self._patches is not None:
             raise KitError("`with fault:` cannot be nested: one block covers all threads and tasks")
         self._patches = ExitStack()
+        track_scheduling(self._patches)
         Interceptor(self._script, self._patches)
         AsyncInterceptor(self._script, self._patches)
         return self
@@ -59,8 +60,10 @@ class Fault:
         assert self._patches is not None
         self._patches.close()
         self._patches = None
-        while self._script.late_writes:
-            deliver(self._script.late_writes.pop(0), self._connection)
+        if writes := self._script.late_writes:
+            with self._connect(session=False, tls=self._script.credentials) as db:
+                while writes:
+                    deliver(writes.pop(0), db._connection)
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
@@ -96,14 +99,14 @@ def each_round(
             yield fault
 
     with connect(session=False) as db:
-        first = Fault(0, None, db._connection)
-        yield from run(first)
-        missed = []
-        for number, failure in _plan(first._script.possible, only):
-            fault = Fault(number, failure, db._connection)
-            yield from run(fault)
-            if not fault._script.has_fired:
-                missed.append((fault, failure.call.site in fault._script.repetitions))
+        cluster_id = db.topology.cluster_id
+    yield from run(Fault(0, first := Script(cluster_id, None), connect))
+    missed = []
+    for number, failure in _plan(first.possible, only):
+        script = Script(cluster_id, failure)
+        yield from run(fault := Fault(number, script, connect))
+        if not script.has_fired:
+            missed.append((fault, failure.call.site in script.repetitions))
     # Retries after conflicts vary between runs, so fewer calls from a line must not fail a test.
     if rarer := [fault for fault, is_reached in missed if is_reached]:
         warnings.warn(_misses(rarer, "made the call less often"), RuntimeWarning, stacklevel=2)

@@ -13,6 +13,7 @@ from kvclient._calls.commands import Pipeline
 from kvclient._routing.operation import Operation
 from kvclient.testing.call_faults.calls import Call, Site
 from kvclient.testing.call_faults.outcomes import Outcome
+from kvproto.tls import TLS
 
 
 class Failure(NamedTuple):
@@ -31,6 +32,7 @@ class Script:
         possible: All failures that the calls so far could have had.
         repetitions: The number of requests from each site.
         late_writes: The writes to deliver at the end of the block.
+        credentials: Those of the client whose call has failed. Its late writes have its rights.
     """
 
     def __init__(self, cluster_id: object, planned: Failure | None) -> None:
@@ -39,6 +41,8 @@ class Script:
         self.possible: list[Failure] = []
         self.repetitions = Counter[Site]()
         self.late_writes: list[Operation | Pipeline] = []
+        self.credentials: TLS | None = None
+        self._interrupted_scan: Site | None = None
         self._scope = (cluster_id, os.getpid())
         self._lock = threading.Lock()
 
@@ -54,7 +58,12 @@ class Script:
             self.repetitions[site] += 1
             call = Call(site, self.repetitions[site], keys)
             self.possible += [Failure(call, outcome) for outcome in outcomes]
+            if site == self._interrupted_scan:
+                self._interrupted_scan = None
+                return Outcome.REFUSED
             if self.planned is None or self.planned.call != call:
                 return None
             self.planned, self.has_fired = self.planned._replace(call=call), True
+            if self.planned.outcome is Outcome.INTERRUPTED:
+                self._interrupted_scan = site
             return self.planned.outcome
