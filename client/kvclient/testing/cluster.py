@@ -23,6 +23,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
+from time import monotonic
 from types import TracebackType
 from typing import Any, Self
 from urllib.parse import quote
@@ -75,6 +76,7 @@ while.
 """
 _STATUS_S = 2.0
 _HEARTBEAT_MS = 200
+_CATCH_UP_S = 10.0
 _ENDINGS = (SIGKILL, SIGTERM)
 
 
@@ -277,7 +279,7 @@ class Cluster:
     def reset(self, timeout_s: float = READY_S) -> None:
         """Call `undo_faults` and `empty`, and wait until every node is healthy.
 
-        Changes of members, keyspaces and users stay, and so does the time that `advance` has added.
+        Changes of members, keyspaces and users stay. The time that `advance` has added does not.
 
         Args:
             timeout_s: The maximum time to wait for each node to start, and for all to be healthy.
@@ -286,6 +288,7 @@ class Cluster:
             KitError: A node exits, or the timeout passed.
         """
         self.undo_faults(timeout_s)
+        self._faults.rewind(self._heartbeat_s())
         resetting.empty_when_healthy(responsive(self._nodes), self._command, timeout_s)
 
     def undo_faults(self, timeout_s: float = READY_S) -> None:
@@ -471,6 +474,9 @@ class Cluster:
     def start(self, *names: str, timeout_s: float = READY_S) -> None:
         """Start nodes, and wait until they are ready. Nodes that have left the cluster are skipped.
 
+        The call waits until the nodes serve requests. Unless a node is down, paused or cut off, it
+        then gives them up to ten seconds to catch up, so that the next fault is the only one.
+
         Args:
             *names: The nodes to start. The default is all initial nodes that are not running.
             timeout_s: The maximum time to wait for each node.
@@ -483,9 +489,14 @@ class Cluster:
             if self.pid(name) is not None:
                 raise KitError(f"{name} is already running")
         self.revive(*(names or self.ids), timeout_s=timeout_s)
+        members = [node for node in self._nodes.values() if node.standing == "inside"]
+        if not self._relay.cut_flows and all(node.pid and not node.is_paused for node in members):
+            deadline = monotonic() + _CATCH_UP_S
+            for name in names or self.ids:
+                self._node(name).wait_caught_up(deadline)
 
     def revive(self, *names: str, timeout_s: float = READY_S) -> None:
-        """Like `start`, but skip nodes that are already running. Safe to call concurrently.
+        """Like `start`, but skip running nodes, and wait only until they serve. It is thread-safe.
 
         Args:
             *names: The nodes to start.

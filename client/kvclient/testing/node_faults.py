@@ -6,6 +6,8 @@ The cluster's time never goes back, because timestamps and fencing tokens must k
 
 from __future__ import annotations
 
+import os
+import tempfile
 import time
 from collections.abc import Mapping
 
@@ -19,6 +21,8 @@ _APPLY_S = 0.1
 """The time within which a node reads its fault files."""
 _AGREE_S = 30.0
 _TOLERANCE_MS = 2
+_AHEAD_MS = 1_000
+"""Nodes do not correct a smaller difference between their clocks."""
 
 
 class NodeFaults:
@@ -32,7 +36,9 @@ class NodeFaults:
 
     def now_ms(self) -> int:
         """Return the time of the nodes whose clocks are not skewed, in ms since 1970."""
-        return time.time_ns() // 1_000_000 + self._advanced_ms
+        # A test may have replaced this process's clock, but not the one that dates files.
+        with tempfile.TemporaryFile() as file:
+            return os.fstat(file.fileno()).st_mtime_ns // 1_000_000 + self._advanced_ms
 
     def skew(self, node: NodeFiles, offset_ms: float) -> None:
         """Set how far a node's clock is ahead of the cluster's time."""
@@ -60,6 +66,14 @@ class NodeFaults:
             raise ValueError(
                 f"cannot advance by {seconds} s: time moves only forward, by up to 20 years in all"
             )
+        self._shift(seconds, heartbeat_s)
+
+    def rewind(self, heartbeat_s: float) -> None:
+        """Undo every `advance`. The caller must then delete the data, which is from the future."""
+        if self._advanced_ms:
+            self._shift(-self._advanced_ms / 1_000, heartbeat_s)
+
+    def _shift(self, seconds: float, heartbeat_s: float) -> None:
         cluster_id = node_calls.newest_topology(responsive(self._nodes)).cluster_id
         self._advanced_ms += round(1_000 * seconds)
         self._set_clocks(heartbeat_s)
@@ -80,6 +94,8 @@ class NodeFaults:
             times = [node_calls.run_commands(node, [["TIME"]]) for node in nodes]
         except KitError:
             return False
-        return all(int(s) * 1_000 + int(us) // 1_000 >= least_ms for s, us in times) and all(
+        most_ms = self.now_ms() + max([0, *self._skews_ms.values()]) + _AHEAD_MS
+        times_ms = (int(s) * 1_000 + int(us) // 1_000 for s, us in times)
+        return all(least_ms <= each <= most_ms for each in times_ms) and all(
             status.hlc for status in node_calls.statuses(nodes).values()
         )

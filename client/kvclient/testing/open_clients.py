@@ -58,6 +58,7 @@ def on_advanced(cluster_id: bytes, seconds: float, now_ms: Callable[[], int]) ->
     def set_clock(cluster: ClusterConnection) -> None:
         now = cluster.closed.get_loop().time()
         for member in cluster.topology.members:
+            cluster.engine.clock.forget(member.number, now)
             cluster.engine.clock.observe(0, now_ms(), now, member.number)
 
     _shorten_leases(cluster_id, seconds)

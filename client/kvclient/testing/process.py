@@ -27,7 +27,7 @@ from typing import Literal, TypeAlias
 
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, NodeFiles
 from kvclient.testing.ports import HTTP_PORT_OFFSET
-from kvproto.ready_probe import probe_ready
+from kvproto.ready_probe import ReadyResponse, probe_ready
 from kvproto.signals import deferred
 from kvproto.tls import TLS
 
@@ -35,6 +35,7 @@ END_S = 20.0
 """Seconds that a node may take to finish its requests, sync and exit."""
 _PAUSE_S = 5.0
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
+_CATCH_UP_POLL_S = 0.02
 _READY_ANSWER_S = 1.0
 _PAGE_ANSWER_S = 5.0
 """A busy node can take over a second to render its thousands of metrics."""
@@ -177,8 +178,7 @@ class NodeProcess:
             return True
         if self.pid is None:
             raise self._died()
-        port = self.files.port + HTTP_PORT_OFFSET
-        if (response := probe_ready(self._connection("127.0.0.1", port, _READY_ANSWER_S))) is None:
+        if (response := self._probe()) is None:
             return False
         self._progress = response.progress
         return response.is_serving or self.standing == "joining"
@@ -195,6 +195,17 @@ class NodeProcess:
 
         while not self.is_ready():
             until(partial(has_advanced, self._progress), timeout_s, f"{self.files.id} is not ready")
+
+    def wait_caught_up(self, deadline: float) -> None:
+        """Wait until the next node may be stopped, but not past a monotonic time."""
+        while self.standing == "inside" and self.pid and time.monotonic() < deadline:
+            if (response := self._probe()) is not None and not response.why_not_ready:
+                return
+            time.sleep(_CATCH_UP_POLL_S)
+
+    def _probe(self) -> ReadyResponse | None:
+        port = self.files.port + HTTP_PORT_OFFSET
+        return probe_ready(self._connection("127.0.0.1", port, _READY_ANSWER_S))
 
     def refuse_crash(self) -> None:
         """Raise KitError, with the end of the node's log, if the node has exited unexpectedly."""

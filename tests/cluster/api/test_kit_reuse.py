@@ -14,7 +14,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvclient import AsyncClient, Client, KVError, LockLost, Uncertain
+from kvclient import AsyncClient, Client, ExpiresAt, KVError, LockLost, Uncertain
 from kvclient.merges import fields_of, merge_maps, set_fields
 from kvclient.testing import Cluster, KitError
 from kvclient.testing.process import until
@@ -101,6 +101,33 @@ def test_writes_through_all_nodes_right_after_emptying_are_kept(kit, db):
             list(pool.map(db.incr, ["counter"] * 8))
             assert db.get_many(kit.ids) == [b"v"] * 4
             assert db.get_count("counter") == 8
+
+
+@slow
+@pytest.mark.parametrize("seconds", [40, 86_400])
+def test_reset_turns_the_time_back(kit, db, seconds):
+    kit.advance(seconds)
+    fill_empty(db)
+    kit.reset()
+    db.put("absolute", b"v", ttl=ExpiresAt(int(1_000 * (time.time() + 30))))
+    assert 0 < db.ttl("absolute") < 31
+    db.delete("absolute")
+    fill_empty(db).release()
+    assert db.get_or_set("cached", lambda: b"v", ttl=20) == db.get("cached")
+    assert db.touch("plain", ttl=20)
+    db.run_commands([("EXPIRE", "h", 20), ("DEL", "list"), ("RPUSH", "list", 2)])
+    kit.advance(21)
+    assert db.get_many(["plain", "cached"]) == [None, None]
+    assert db.run_commands([("HLEN", "h"), ("LLEN", "list")]) == [0, 1]
+
+
+@slow
+def test_the_next_node_can_die_as_soon_as_a_wiped_one_has_started(kit, db):
+    db.put_many(dict.fromkeys("abcdefgh", b"v"), w=3)
+    kit.wipe("n3")
+    kit.start("n3")
+    kit.kill("n1")
+    assert db.get_many([*"abcdefgh"]) == [b"v"] * 8
 
 
 FAULTS = {

@@ -13,7 +13,7 @@ KEYS = [f"key:{number}" for number in range(8)]
 def wipe(cluster):
     cluster.kill("n1")
     cluster.wipe("n1")
-    cluster.start("n1")
+    cluster.revive("n1")
 
 
 def kill_before_restarts(cluster):

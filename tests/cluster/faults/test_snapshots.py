@@ -46,7 +46,7 @@ def check_reads(rig: Rig) -> None:
 
 
 def start_until_ready(rig: Rig) -> None:
-    rig.cluster.start(VICTIM)
+    rig.cluster.revive(VICTIM)
     until(lambda: is_ready(rig), what="readiness")
     assert "store_is_older" in rig.cluster.log(VICTIM)
     assert rig.metric(VICTIM, "partitions_unproven") == 0
