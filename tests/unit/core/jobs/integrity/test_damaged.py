@@ -87,7 +87,9 @@ def test_partition_node_clock_is_dropped_as_soon_as_damage_is_found() -> None:
     rig.cluster.on_turn = lambda _, turn: changes.extend(turn.batch.changes)
     rig.read()
     assert not rig.has_seen("a1")
-    assert [(family, value) for family, _, value in changes] == [(Family.FLOORS, None)]
+    *written, (progress, _, _) = changes  # Every batch ends with the number of its turn.
+    assert [(family, value) for family, _, value in written] == [(Family.FLOORS, None)]
+    assert progress is Family.META
 
 
 def test_damage_in_an_unreplicated_record_keeps_the_node_clock() -> None:
