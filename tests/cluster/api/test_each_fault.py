@@ -81,6 +81,15 @@ def test_a_read_is_refused_or_times_out(kit, db, method):
     assert errors == [None, Unavailable, Timeout]
 
 
+def test_the_creation_of_a_keyspace_can_be_uncertain(kit, db):
+    results = []
+    for fault in kit.each_fault():
+        with fault:
+            error = error_of(db.create_keyspace, "new")
+        results.append((error, not error_of(db.drop_keyspace, "new")))
+    assert results == [(None, True), (Unavailable, False), (Uncertain, True), (Uncertain, False)]
+
+
 def test_a_scan_also_fails_midway(kit, db):
     results = []
     for fault in kit.each_fault():

@@ -24,10 +24,14 @@ from kvclient._routing.retry import Code, Refusal, error_at_deadline
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import KVError, Timeout, Unavailable, Uncertain
+from kvclient.testing.call_faults.calls import current_site
 from kvclient.testing.call_faults.outcomes import SENT, Outcome, possible_outcomes
 from kvclient.testing.call_faults.script import Script
 from kvclient.testing.files import KitError
 from kvproto import kv_pb2 as pb
+
+_CHANGES = ("create_", "alter_", "drop_", "remove_")
+"""The prefixes of the methods that change a keyspace or a user."""
 
 
 async def cluster_id(cluster: ClusterConnection, _timeout_s: float) -> object:
@@ -48,6 +52,8 @@ def describe(work: object) -> tuple[str, list[bytes], list[Outcome]]:
         outcomes = possible_outcomes(is_write=False)
         outcomes += [Outcome.INTERRUPTED] * (page.what != pb.LIST_COUNT)
         return "scan", [page.collection or page.prefix], outcomes
+    if (site := current_site("request")) is not None and site.method.startswith(_CHANGES):
+        return "change", [], [Outcome.REFUSED, Outcome.APPLIED, Outcome.NEVER_APPLIED]
     return "request", [], [Outcome.REFUSED]
 
 
@@ -62,7 +68,14 @@ def failing(work: Work[Any], outcome: Outcome, script: Script) -> Work[Any]:
     if outcome is Outcome.INTERRUPTED and (page := deepcopy(_page_request(work))) is not None:
         page.limit = 1
         return partial(fetch_page, page, None)
-    raise error_of(outcome, is_write=False)
+    if outcome is Outcome.APPLIED:
+        return partial(_lose_response, work)
+    raise error_of(outcome, is_write=outcome is Outcome.NEVER_APPLIED)
+
+
+async def _lose_response(work: Work[Any], cluster: ClusterConnection, timeout_s: float) -> None:
+    await work(cluster, timeout_s)
+    raise error_of(Outcome.APPLIED, is_write=True)
 
 
 def error_of(outcome: Outcome, *, is_write: bool) -> KVError:
