@@ -20,7 +20,7 @@ from kvclient.testing import files
 from tests.support.processes import tiny_store
 from tests.support.processes.forkserver import forking
 from tests.support.processes.forkserver_main import CHEAP_HASHES
-from tests.support.processes.nodes import LIVING, NO_SUSPICION, Nodes
+from tests.support.processes.nodes import LIVING, NO_SUSPICION, Nodes, until
 from tests.support.scale import is_soak
 
 Cluster = Callable[..., Nodes]
@@ -133,6 +133,7 @@ def _clusters(directory: Path) -> Iterator[Cluster]:
         if start:
             nodes.start()
             nodes.wait_linked()
+            until(lambda: not any(nodes.node(each).why_not_ready() for each in nodes.ids))
         return nodes
 
     with ExitStack() as cleanup:

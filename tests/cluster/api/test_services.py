@@ -130,13 +130,13 @@ def test_stopped_node_closes_its_http_port(cluster: Callable[..., Nodes]) -> Non
 
 
 @pytest.mark.slow
-def test_restarted_node_is_ready_without_its_peers_and_reports_them_down(
+def test_restarted_node_serves_without_its_peers_and_reports_them_down(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(3)
     nodes.stop()
     nodes.start("n1")
-    assert nodes.page("n1", "/ready")[0] == http.client.OK
+    assert (nodes.metric("n1", "up"), nodes.metric("n1", "ready")) == (1, 0)
     assert {peer.node: peer.state for peer in nodes.status("n1").peers} == {
         "n2": "down",
         "n3": "down",

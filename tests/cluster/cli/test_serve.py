@@ -182,7 +182,8 @@ def test_node_that_starts_long_before_its_peers_logs_ready_once_it_serves(cluste
     assert not is_ready(log)
     nodes.start("n2")
     until(lambda: is_ready(log), what="being ready")
-    assert nodes.node("n1").why_not_ready() == ""
+    assert nodes.node("n1").probe().is_serving
+    until(lambda: nodes.node("n1").why_not_ready() == "")
 
 
 def test_node_raises_its_open_file_limit_to_the_hard_limit(alone: Nodes) -> None:
