@@ -258,6 +258,8 @@ async def test_burst_of_relayed_connections_stays_within_the_file_limit(
             await until(lambda: len(house.listener._open) == coming)
             monkeypatch.setattr(door_module, "_OWN_FILES", 0)
             monkeypatch.setattr(door_module, "_SPARE_FILES", 0)
+            # The store gets a share of a high limit, which depends on the files of earlier tests.
+            monkeypatch.setattr(door_module, "_store_growth", lambda _: 0)
             monkeypatch.setattr(resource, "getrlimit", lambda _: (most, most))
             for client in clients:
                 client.sendall(hello)
