@@ -127,9 +127,14 @@ def a_put_over_an_old_read_makes_a_session_forget_nothing(seed: int) -> None:
     must(cluster.run(60 * S, until=lambda: not _hints(cluster, fallback)))
     for owner in (a, b, c):
         cluster.cut(fallback, owner)
+        cluster.cut(other, owner)  # Otherwise it would relay the put, and return the first one.
     cluster.run(3 * S)
     must(client.put(KEY, b"second", at=fallback, context=nothing).outcome == OK)
+    cluster.run(S)
+    cluster.heal()
+    cluster.isolate(fallback)
     must(cluster.run(60 * S, until=lambda: not _hints(cluster, other)))
+    cluster.run(10 * S)  # A replica that is still behind would ask the others in any case.
     holder = next(node for node in (b, c) if _has(cluster, node, b"second"))
     must(not _has(cluster, holder, b"first"))
     assert client.get(KEY, at=holder).outcome == OK  # or 5-session-goes-on fails
