@@ -6,8 +6,8 @@ second read of the header, the backup would hold the deleted members together wi
 That read costs a request, so it is made only for keys that take long to read: those that reach the
 end of a page, and the large ones. Their records wait in a spool until then.
 
-A key that has just been deleted is always read again, because a transaction or RENAME may have been
-writing its new members during the scan. kvnode.cli.data.whole_keys makes these reads.
+A key that has just been deleted or emptied is always read again, because a transaction or RENAME
+may have been writing its new members. kvnode.cli.data.whole_keys makes these reads.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ async def unmixed_records(
                         held = None
                     if is_saved_header(run[0].versions):
                         is_slow = run[-1] is page[-1] or len(run) >= SLICE_BUSY
-                        held = _to_hold(run[0], recent_ms, is_slow=is_slow)
+                        held = _to_hold(run, recent_ms, is_slow=is_slow)
                     if held is None:
                         for record in run:
                             yield record
@@ -107,14 +107,26 @@ def _runs(page: list[SavedRecord]) -> Iterator[list[SavedRecord]]:
     return (list(run) for _, run in groupby(page, lambda each: each.collection or each.key))
 
 
-def _to_hold(own: SavedRecord, recent_ms: float, *, is_slow: bool) -> _HeldKey | None:
+def _to_hold(run: list[SavedRecord], recent_ms: float, *, is_slow: bool) -> _HeldKey | None:
     """Return the key if its header must be read again, or None if it can be saved at once."""
+    own, *members = run
     header = header_of(own.versions)
     if _is_string(own.versions):
         return None
-    is_just_deleted = ms_of_hlc(header.cleared) > recent_ms
+    is_just_deleted = ms_of_hlc(max(header.cleared, _emptied_at(members))) > recent_ms
     is_needed = is_just_deleted or (is_slow and header.type_at(0) is not None)
     return _HeldKey(own, is_just_deleted) if is_needed else None
+
+
+def _emptied_at(members: list[SavedRecord]) -> int:
+    """Return the timestamp at which a key's last member was removed, or 0 if it has a member."""
+    latest = 0
+    for member in members:
+        for newest in saved_contents(member.versions).versions[-1:]:
+            if not newest.is_deleted:
+                return 0
+            latest = max(latest, newest.timestamp)
+    return latest
 
 
 def _is_string(record: bytes) -> bool:

@@ -94,6 +94,13 @@ def test_a_rewritten_hash_has_only_its_new_fields(cluster, key):
     assert values == [b"new"] * FIELDS
 
 
+def test_a_hash_that_is_empty_for_a_moment_is_saved(cluster):
+    with cluster.client(timeout=60) as db:
+        db.run_commands([("HSET", "swapped", "a", "old"), ("HDEL", "swapped", "a")])
+        values, _ = backup(cluster, b"swapped", [("HSET", "swapped", "b", "new")])
+    assert values == [b"new"]
+
+
 def test_a_hash_that_a_rename_replaces_has_only_its_new_fields(cluster, key):
     values, _ = backup(cluster, key, [("HSET", "other", "f", "new"), ("RENAME", "other", key)])
     assert values == [b"new"]
