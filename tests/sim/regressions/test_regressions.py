@@ -124,16 +124,20 @@ def _two_lives_wait_for_one_another() -> list[Place]:
     question, refusal_of = incarnations.question, incarnations.refusal_of
 
     def before(
-        node: str, known: incarnations.Incarnation, hello: peer_pb2.Hello, *, is_beside: bool
+        node: str, known: incarnations.Incarnation, hello: peer_pb2.Hello, **more: Any
     ) -> str | None:
         is_known = hello.incarnation == known.incarnation
-        return "" if is_known else question(node, known, hello, is_beside=is_beside)
+        return "" if is_known else question(node, known, hello, **more)
 
     def answers_for_nobody(*args: Any, alive: int, **more: Any) -> incarnations.ClaimRefusal | None:
         hello = args[1]
         return refusal_of(*args, alive=0 if alive == hello.incarnation else alive, **more)
 
-    return [(incarnations, "question", before), (incarnations, "refusal_of", answers_for_nobody)]
+    return [
+        (incarnations, "question", before),
+        (incarnations, "refusal_of", answers_for_nobody),
+        (incarnations, "_may_have_moved", lambda *_: False),
+    ]
 
 
 def _what_a_lost_owner_had_said_counts() -> list[Place]:
