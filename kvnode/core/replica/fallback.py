@@ -42,6 +42,8 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import accept, sync
 from kvnode.core.versions.record import DamagedRecord, Encoded, encode, metadata_of
 from kvnode.core.versions.record_size import fits, measure
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.table import type_of
 
 _NOTHING = Encoded(b"")
 
@@ -117,6 +119,11 @@ class Fallback:
         """
         return [hint_key(owner, key) for owner in self.owners_of(key)]
 
+    def names_for_write(self, write: ReplicaWrite) -> list[bytes]:
+        """Return the keys in the hint store that `on_write` needs."""
+        others = filter(self._hints.pending_for, self.owners_of(write.key))
+        return [hint_key(owner, write.key) for owner in (write.fallback_for, *others)]
+
     def on_synced(self, turn: int) -> None:
         """Record that the write-ahead log is durable up to and including `turn`, the number of an
         iteration of the node's main loop.
@@ -184,11 +191,8 @@ class Fallback:
             return ReplicaReadReply(request.id, Status.REFUSED_LATE, _NOTHING, False)
         if self._replica.is_dropped(request.key):
             return ReplicaReadReply(request.id, Status.DONE, _NOTHING, False)
-        try:
-            held = self._held(request.key, self.owners_of(request.key))
-        except UnreadableRecord:
+        if (data := self._merged_hints(request.key)) is None:
             return ReplicaReadReply(request.id, Status.ABSTAINED, _NOTHING, False)
-        data = encode(request.key, held) if held.versions and fits(held) else _NOTHING
         return ReplicaReadReply(request.id, Status.DONE, data, False)
 
     def _take(self, request: ReplicaWrite) -> ReplicaWriteReply:
@@ -218,8 +222,19 @@ class Fallback:
         encoded = self._keep(owner, key, merged, w=keyspace.w)
         for version in theirs.versions:
             self._replica.note_hint(key, version)
+        if request.kind is WriteKind.WRITE and type_of(merged) is COUNTER:
+            # An increment's result must include the increments in the hints for other owners.
+            encoded = self._merged_hints(key) or encoded
         is_same = metadata_of(encoded) == metadata_of(request.record)
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
+
+    def _merged_hints(self, key: StorageKey) -> Encoded | None:
+        """Merge a key's hints for all owners. Return None if one of them is damaged."""
+        try:
+            held = self._held(key, self.owners_of(key))
+        except UnreadableRecord:
+            return None
+        return encode(key, held) if held.versions and fits(held) else _NOTHING
 
     def _covers_own(self, mine: Record, request: ClientWrite) -> bool:
         """Return whether a write supersedes all earlier writes that this process has coordinated

@@ -20,7 +20,6 @@ from kvnode.core.messages.events import (
     Resume,
 )
 from kvnode.core.replica.fallback import Fallback
-from kvnode.core.replica.hints import hint_key
 from kvnode.core.requests.conditional.round import Phase
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.tasks.supervisor import Supervisor
@@ -105,7 +104,7 @@ class PrefetchPlanner:
     ) -> None:
         for write in event.writes:
             if write.fallback_for:
-                hints[hint_key(write.fallback_for, write.key)] = None
+                hints.update(dict.fromkeys(self._fallback.names_for_write(write)))
             else:
                 keys[write.key] = None
                 if write.kind not in NEW_WRITES:

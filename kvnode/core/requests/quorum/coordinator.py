@@ -501,6 +501,8 @@ class Coordinator:
         """Mark a peer as reachable, and resend the unfinished writes that it acknowledged before it
         reconnected.
         """
+        if self.direct.has_met:  # After a start, readiness waits for the links.
+            self._writes.replication.before_peer_returns()
         self.direct.has_met = True
         self._ops.reachable.add(node)
         self._ops.suspects.discard(node)
@@ -510,6 +512,7 @@ class Coordinator:
 
     def on_peer_responsive(self, node: NodeNumber) -> None:
         """Handle a suspected node that is responding again."""
+        self._writes.replication.before_peer_returns()
         self._ops.suspects.discard(node)
 
     def on_peer_suspect(self, node: NodeNumber) -> None:

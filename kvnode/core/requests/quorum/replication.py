@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
-from kvnode.core.constants import NOT_RESPONDING
+from kvnode.core.constants import NOT_RESPONDING, WEAK_WAIT_US
 from kvnode.core.messages.events import (
     ClientWrite,
     Instant,
@@ -35,6 +35,7 @@ from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, vector_of
+from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.writer_context import writer_context
 
 _NODE_REFUSALS = (
@@ -53,7 +54,7 @@ class Replication:
     the write quorum is met or has failed.
     """
 
-    __slots__ = ("_cluster_key", "_limits", "_ops", "_replica", "weak_writes")
+    __slots__ = ("_cluster_key", "_limits", "_ops", "_replica", "_returning_until", "weak_writes")
 
     def __init__(
         self,
@@ -66,6 +67,7 @@ class Replication:
         self._replica = replica
         self._limits = limits
         self._cluster_key = cluster_key
+        self._returning_until = 0
         self.weak_writes = 0
         """The number of writes whose quorum has needed a weak acknowledgement."""
 
@@ -96,6 +98,9 @@ class Replication:
                 queue += messages if node in near else remote_messages
         if unhealthy:
             for single in ops.singles(op):
+                if ops.now < self._returning_until:
+                    # An increment's result needs a replica that has the writes this node missed.
+                    single.awaits_links = type(single.request.operation) is Increment
                 for node in by_need(op.quorums, unhealthy):
                     self._request(single, node)
 
@@ -146,11 +151,16 @@ class Replication:
         else:
             ops.wake_by(op.deadline_us, op.id + len(op.writes) - 1)
 
+    def before_peer_returns(self) -> None:
+        """Expect the other peers to return soon too, if none of them is healthy at the moment."""
+        if self._ops.reachable <= self._ops.suspects:
+            self._returning_until = self._ops.now + WEAK_WAIT_US
+
     def on_reconnected(self, op: WriteOp, node: NodeNumber) -> None:
         """Resend a write to a node that acknowledged it and has since reconnected, because the node
-        may have come back with another disk.
+        may have come back with another disk. Also send it to a replica whose link it awaits.
         """
-        if op.discard_ack(node):
+        if op.on_reconnected(node):
             self._send(op, node)
 
     def on_suspect(self, op: WriteOp, node: NodeNumber) -> None:

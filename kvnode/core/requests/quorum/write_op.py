@@ -13,6 +13,7 @@ The acknowledgement of a fallback node or an unproven replica is *weak*, and cou
 no healthy replica is left to wait for, or after `WEAK_WAIT_US`. A write is therefore on a strict
 quorum whenever one is possible. A weak quorum also waits for the other fallback nodes, because one
 of them may reach a replica that the coordinator does not (kvnode.core.requests.hint_relay).
+An increment also waits for unreachable replicas if its coordinator has just been cut off.
 
 Invariants:
 - A slot counts once in each quorum (kvnode.core.ring.quorums).
@@ -40,6 +41,7 @@ from kvnode.core.messages.events import (
     ReplyReport,
 )
 from kvnode.core.replica.replica import AppliedWrite
+from kvnode.core.requests.quorum.replies import UNREACHED
 from kvnode.core.ring.quorums import Quorum, Quorums, by_need, lacking, progress
 from kvnode.core.versions.dvvset import Record
 
@@ -52,8 +54,8 @@ class WriteOp:
 
     __slots__ = (
         "_failed", "_merges", "_merging_at", "_slot_of", "_suspects", "acked", "applied",
-        "counts_weak", "epoch", "holders", "id", "late_until_us", "origin", "quorums", "returned",
-        "started_us", "weak", "writes",
+        "awaits_links", "counts_weak", "epoch", "holders", "id", "late_until_us", "origin",
+        "quorums", "returned", "started_us", "weak", "writes",
     )  # fmt: skip
 
     def __init__(
@@ -85,6 +87,8 @@ class WriteOp:
         """The nodes that have sent a weak acknowledgement."""
         self.counts_weak = False
         """Whether the batch has stopped waiting for better acknowledgements than weak ones."""
+        self.awaits_links = False
+        """Whether that wait includes unreachable and suspected replicas."""
         self.returned: tuple[Record, ...] = ()
         """The records that replicas returned with their acknowledgements, because the result of
         their merge differs from the record that was sent. Only a batch of one has any.
@@ -270,7 +274,12 @@ class WriteOp:
     def _is_expected(self, node: NodeNumber) -> bool:
         if self._merges and node == self._merging_at:
             return node not in self._failed
+        if self.awaits_links and node in self.holders:
+            return self.is_awaiting(node) or self._is_unreached(node)
         return self.is_awaiting(node) and node not in self._suspects
+
+    def _is_unreached(self, node: NodeNumber) -> bool:
+        return node in self._failed and self._failed[node].answer == UNREACHED
 
     # ---- setbacks ------------------------------------------------------------------------
 
@@ -292,6 +301,12 @@ class WriteOp:
         """Stop counting a node's acknowledgement, and return whether there was one."""
         self._suspects.pop(node, None)
         return self.acked.pop(node, None) is not None
+
+    def on_reconnected(self, node: NodeNumber) -> bool:
+        """Record that a node has reconnected, and return whether it must be sent the writes."""
+        if is_awaited := self.awaits_links and node in self.holders and self._is_unreached(node):
+            del self._failed[node]
+        return self.discard_ack(node) or is_awaited
 
     def on_failure(self, node: NodeNumber, answer: str, now: Instant) -> bool:
         """Record that a node has refused or is unreachable. Return whether w is now impossible."""

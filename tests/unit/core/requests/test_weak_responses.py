@@ -5,6 +5,7 @@ import pytest
 from kvnode.core.keys import encode_key
 from kvnode.core.messages.events import (
     PeerDown,
+    PeerResponsive,
     PeerSuspect,
     ReplicaRead,
     ReplicaWrite,
@@ -15,7 +16,9 @@ from kvnode.core.requests import hint_relay
 from kvnode.core.requests.key_ranges import entries_of
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.request_tags import job_of_request
+from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
+from kvproto.counter_writers import LIFE_MS, first_writer_id
 from tests.support.core.cluster import SESSION, Cluster
 from tests.unit.core.builders import KEY, SECOND_US
 
@@ -106,6 +109,66 @@ def test_a_returning_coordinator_reaches_the_last_replica_through_a_fallback_nod
     cluster.release()
     assert cluster.results[put].is_weak
     assert KEY in cluster[last].stored()
+
+
+def increment(cluster, by, *, to):
+    """Start the first increment of a new writer. Return its id."""
+    request = cluster.write_request(Increment(b"%d" % by))
+    writer = first_writer_id(cluster.wall_ms + LIFE_MS) + request.id
+    cluster.run(request._replace(write_id=writer.to_bytes(8) + (1).to_bytes(8)), to=to)
+    return request.id
+
+
+def returning_coordinator(*, has_hint=False):
+    """Return a cluster, a replica that has missed an increment of 16 and so far reaches only the
+    fallback node, and the other running replica, which reaches nobody.
+    """
+    cluster, a, b, c, spare = roles(4)
+    cluster.hold(is_handoff)
+    cluster.disconnect(a)
+    if not has_hint:
+        cluster.disconnect(b, spare)
+    increment(cluster, 16, to=b)
+    cluster.disconnect(b)
+    cluster.stop(c)
+    cluster.connect(a, spare)
+    return cluster, a, b
+
+
+def test_an_increment_waits_for_the_links_of_a_returning_coordinator():
+    cluster, a, b = returning_coordinator()
+    call = increment(cluster, 1, to=a)
+    cluster.advance(0.3)
+    cluster.connect(a, b)
+    cluster.deliver()
+    assert (cluster.results[call].number, cluster.results[call].is_weak) == (b"17", False)
+
+
+def test_an_increment_waits_for_the_replicas_that_a_returning_coordinator_still_suspects():
+    cluster, a, b, c, spare = roles(4)
+    cluster.stop(c)
+    cluster.disconnect(b, spare)
+    cluster.turn(a, PeerSuspect(b), PeerSuspect(spare), PeerResponsive(spare))
+    cluster.hold(lambda _, receiver, __: receiver == b)
+    call = increment(cluster, 1, to=a)
+    cluster.release()
+    assert not cluster.results[call].is_weak
+
+
+def test_an_increment_counts_the_hints_for_other_replicas():
+    cluster, a, _ = returning_coordinator(has_hint=True)
+    call = increment(cluster, 1, to=a)
+    cluster.advance(1.1)
+    assert cluster.results[call].number == b"17"
+
+
+def test_increments_succeed_and_stop_waiting_if_the_links_do_not_return():
+    cluster, a, _ = returning_coordinator()
+    first = increment(cluster, 1, to=a)
+    cluster.advance(1.1)
+    second = increment(cluster, 2, to=a)
+    assert cluster.results[first].is_weak
+    assert cluster.results[second].is_weak
 
 
 # ---- reads -----------------------------------------------------------------------------------
