@@ -4,7 +4,7 @@
 - `outcomes` lists the ways in which a call can fail.
 - `calls` recognises the same call in different rounds.
 - `interceptor` and `async_interceptor` inject the fault into the clients.
-- `reports` tells the user in which round a test has failed.
+- `reports` names the round in which a test has failed.
 
 See docs/use/testing.md, and Meiklejohn et al., "Service-Level Fault Injection Testing" (2021).
 """

@@ -1,4 +1,4 @@
-"""Tells the user in which round of `each_fault` a test has failed.
+"""Reports the round of `each_fault` in which a test has failed.
 
 An iterator never sees the error that ends its loop. Under pytest, the plugin adds the unfinished
 round to that error. Elsewhere, the iterator prints the round when it is abandoned.

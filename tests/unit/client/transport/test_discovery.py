@@ -1,4 +1,4 @@
-"""A client tells a cluster that was rolled back from nodes that lag behind."""
+"""A client distinguishes a cluster that was rolled back from nodes that lag behind."""
 
 import asyncio
 from unittest.mock import Mock
