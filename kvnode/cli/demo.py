@@ -93,9 +93,11 @@ class Demo:
         self.show(f"Cut off {self.victim}, and put lime.", "lime", "lime", "fig")
         self.cluster.heal()
         self.cluster.wait_linked()
-        self.show(f"Reconnect {self.victim}, which is still stale.", "lime", "lime", "fig")
-        expect("the result of the get", self.db.get(KEY, r=3), b"lime")
-        self.show("A get with r=3 returns lime.", "lime", "lime", "lime")
+        # Just after a reconnection, even `state` would repair the replica, so this get comes first.
+        read = self.db.get_record(KEY, r=3, explain=True)
+        assert read is not None and read.explain is not None
+        expect("the read repair", (read.value, read.explain.repaired), (b"lime", (self.victim,)))
+        self.show(f"Reconnect. A get with r=3 repairs {self.victim}.", "lime", "lime", "lime")
 
     def majority(self) -> None:
         """Replace the same version on both sides of a network partition, and count the votes."""
@@ -125,7 +127,7 @@ class Demo:
         say(f"   {action:<45}", *(f"{node}: {held:<7}" for node, held in cells))
 
     def state(self) -> list[str]:
-        """Read each replica's own value, which repairs nothing, and count the fallback's hints."""
+        """Read the value through each replica with r=1, and count the fallback's hints."""
         values = [
             self.cluster.via(node).get(KEY, r=1) if self.cluster.pid(node) else b"(down)"
             for node in self.replicas

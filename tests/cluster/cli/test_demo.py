@@ -37,17 +37,24 @@ def failure(capsys) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("owner", "method", "result", "action"),
-    [(Cluster, "kill", None, "and put fig"), (Client, "get", b"lime", "A get with r=3")],
-)
-def test_demo_fails_if_an_action_has_no_effect(owner, method, result, action, monkeypatch, capsys):
-    def do_nothing(*_, **__):
+def test_demo_fails_if_a_fault_has_no_effect(monkeypatch, capsys):
+    def do_nothing(*_):
         monkeypatch.setattr(demo, "WAIT_S", 0.2)
-        return result
 
-    monkeypatch.setattr(owner, method, do_nothing)
-    assert action in failure(capsys)
+    monkeypatch.setattr(Cluster, "kill", do_nothing)
+    assert "and put fig" in failure(capsys)
+
+
+@pytest.mark.long
+def test_demo_fails_if_its_get_repairs_nothing(monkeypatch, capsys):
+    get_record = Client.get_record
+
+    def read_twice(*arguments, **options):
+        get_record(*arguments, **options)
+        return get_record(*arguments, **options)
+
+    monkeypatch.setattr(Client, "get_record", read_twice)
+    assert "the read repair" in failure(capsys)
 
 
 def test_demo_fails_if_the_newest_value_wins_the_conflict(monkeypatch, capsys):
