@@ -11,8 +11,8 @@ Every rollback has the same consequences: the partitions become unproven, the st
 and its CRDT records are checked (kvnode.core.jobs.integrity.rollback). No data is discarded.
 
 One rollback can erase several incarnations, and peers can report them at different times. A peer
-therefore reports an incarnation together with those that preceded it. The new store id *covers* all
-of them, so a later report of one does not replace that id, which would expire feed cursors.
+therefore reports an incarnation together with those that preceded it. All ended before the node
+began to catch up, so the node adds them to its history, and a later report of one changes nothing.
 
 Invariants:
 - A turn is announced only once it is durable, so a crash never looks like a rollback.
@@ -36,7 +36,7 @@ from kvnode.storage.port import Engine, StorageFull, StorageStalled, scan_all
 from kvproto import peer_pb2
 
 COVERED = b"covered-incarnations"
-"""The key in Family.META of the lost incarnations that preceded a change of the store id."""
+"""The key in Family.META under which earlier releases stored some of the lost incarnations."""
 _LAST_TURNS = b"last-turns"
 """The key in Family.META of the progress with which each earlier incarnation ended."""
 _PEER_PROGRESS, _PEER_PROGRESS_END = b"peer-progress/", b"peer-progress0"
@@ -63,15 +63,13 @@ class RollbackDetector:
         """The turn after which a rollback was last detected. Only later turns are announced."""
         self._last_turns: dict[int, int] = {}
         """The last stored turn of each earlier incarnation since the last loss, newest first."""
-        self._covered: tuple[int, ...] = ()
         self._was_empty = True
 
     def start(self, engine: Engine, earlier: Sequence[int], batch: WriteBatch) -> None:
         """Load the history of a store that knows the `earlier` incarnations, and add this one."""
         found = engine.multi_get(Family.META, [COVERED, PROGRESS, _LAST_TURNS])
         covered, latest, older = (each if isinstance(each, bytes) else b"" for each in found)
-        self.incarnations = (self._incarnation, *earlier)[:_INCARNATIONS_MAX]
-        self._covered = tuple(each for (each,) in _NUMBER.iter_unpack(covered))
+        self._remember(*earlier, *(each for (each,) in _NUMBER.iter_unpack(covered)))
         self._was_empty = not earlier or self._node.limits.memory_store_bytes > 0
         if self._node.limits.memory_store_bytes:
             return  # Every start in memory counts as a loss.
@@ -93,27 +91,23 @@ class RollbackDetector:
 
     def on_rollback(self, hello: peer_pb2.Hello, batch: WriteBatch) -> None:
         """Stop trusting the store. The caller must add `incarnations` to `batch`, and write it."""
-        replica, lost = self._node.replica, hello.known_incarnation
+        replica = self._node.replica
         self.detected_turn = replica.turn
         # The batch marks the whole store as unproven. The next turn records the single partitions.
         replica.mark_unproven(replica.proofs.owned())
         mark_all_unproven(batch)
-        if lost not in self._covered or self._lacks_turns(hello):
-            self._node.reset_store_id(self._incarnation, batch)
-            self._cover(hello.known_earlier[:EARLIER_MAX], batch)
-            self._check_records(batch)
-        if lost not in (0, *self.incarnations):
-            older = self.incarnations[1 : _INCARNATIONS_MAX - 1]
-            self.incarnations = (self._incarnation, lost, *older)
-
-    def _cover(self, earlier: Sequence[int], batch: WriteBatch) -> None:
-        """Record that the new store id covers all lost turns, and the `earlier` incarnations."""
+        self._node.reset_store_id(self._incarnation, batch)
+        self._check_records(batch)
         self._last_turns.clear()
         batch.delete(Family.META, _LAST_TURNS)
-        known = {*self.incarnations, *self._covered}
-        if lost := [each for each in earlier if each not in known]:
-            self._covered = (*lost, *self._covered)[:_INCARNATIONS_MAX]
-            batch.put(Family.META, COVERED, b"".join(map(_NUMBER.pack, self._covered)))
+        self._remember(hello.known_incarnation, *hello.known_earlier[:EARLIER_MAX])
+
+    def _remember(self, *incarnations: int) -> None:
+        """Add incarnations to the history, directly after the current one."""
+        history = dict.fromkeys(
+            (self._incarnation, *filter(None, incarnations), *self.incarnations)
+        )
+        self.incarnations = tuple(history)[:_INCARNATIONS_MAX]
 
     def _check_records(self, batch: WriteBatch) -> None:
         if not self._was_empty:

@@ -86,3 +86,23 @@ def test_snapshot_brings_no_deleted_data_back(tmp_path: Path, state: str) -> Non
             started.result()
         rig.cluster.kill("n1")  # Every read now needs the restored node.
         check_reads(rig)
+
+
+@pytest.mark.long
+def test_refilled_node_ignores_its_older_run_in_a_peers_snapshot(tmp_path: Path) -> None:
+    with rig_for(tmp_path, Recovery.ANTI_ENTROPY, limits=LIMITS) as rig:
+        cluster, folder = rig.cluster, rig.cluster.node(VICTIM).folder
+        rig.db.put("key", b"old", w=3, timeout=30)
+        take_snapshot(rig, tmp_path / "snapshot", "stopped")
+        for stop in (cluster.kill, cluster.wipe):
+            stop("n1")
+            cluster.start("n1")
+            rig.db.put("key", b"new", w=3, timeout=30)
+        until(lambda: rig.total("partitions_unproven") == 0, what="the refill")
+        rollbacks = cluster.log("n1").count("store_is_older")
+        cluster.kill(VICTIM)
+        shutil.rmtree(folder)
+        shutil.copytree(tmp_path / "snapshot", folder)
+        start_until_ready(rig)
+        assert cluster.log("n1").count("store_is_older") == rollbacks
+        assert rig.db.get("key", timeout=30) == b"new"

@@ -53,3 +53,25 @@ def test_power_failure_with_unsynced_writes_is_not_taken_for_a_rollback(seed):
     host.start()
     stage.until(lambda: len(host.incarnation.coordinator.reachable) >= 2)
     assert host.incarnation.replica.losses == 0
+
+
+@pytest.mark.parametrize("wipes", [1, 2])
+def test_refilled_node_stays_proven_when_a_peers_snapshot_knows_an_older_run(seed, wipes):
+    stage = Stage(Cluster(seed, nodes=3), NAME)
+    a, b, c = stage.nodes
+    restored, wiped = stage.world.hosts[a], stage.world.hosts[b]
+    stage.run(3)
+    image = restored.disk.image()
+    stage.restart(b)
+    assert stage.client(c).put(KEY, b"1", w=3).outcome == OK
+    for _ in range(wipes):
+        stage.wipe(b)
+        stage.run(1)
+        stage.until(lambda: wiped.incarnation.replica.is_proven)
+    losses = wiped.incarnation.replica.losses
+    restored.kill()
+    restored.restore(image)
+    restored.start()
+    stage.run(0.5)
+    assert wiped.incarnation.replica.losses == losses
+    assert stage.client(b).get(KEY).value == b"1"

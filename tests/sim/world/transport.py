@@ -425,12 +425,13 @@ class Transport:
         """Check 5-lost-life-is-doubted, after the node has processed a peer's hello.
 
         If the peer knows an incarnation of this node that never wrote to this disk, the node may
-        lack acknowledged writes, and all its partitions must become unproven.
+        lack acknowledged writes, and all its partitions must become unproven. Catching up then
+        also makes up for the incarnations that preceded the lost one.
         """
         identity, incarnation, disk = self._identity, self.host.incarnation, self.host.disk
         is_news = hello.known_incarnation not in (0, *disk.incarnations)
         if is_news and incarnation is not None:
-            disk.incarnations += (hello.known_incarnation,)
+            disk.incarnations += (hello.known_incarnation, *hello.known_earlier)
             proofs = incarnation.replica.proofs
             if any(proofs.is_proven(partition) for partition in proofs.owned()):
                 text = f"seed {self._world.seed}: node {identity.number} was told of another life"

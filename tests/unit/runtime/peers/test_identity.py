@@ -178,11 +178,11 @@ def test_store_keeps_its_new_id_when_a_peer_reports_an_earlier_run_of_the_same_r
     assert journal_id(restored) == 14
 
     again = start(engine, 15)
-    before = journal_id(again)
+    before, losses = journal_id(again), again._node.replica.losses
     meet(again, behind)
 
     assert journal_id(again) == before != 15
-    assert not is_proven(again)
+    assert again._node.replica.losses == losses
 
 
 def test_store_takes_a_new_id_for_a_run_with_a_low_start_number_after_its_recovery() -> None:
