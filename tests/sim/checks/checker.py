@@ -539,7 +539,7 @@ class Watch:
                 write.seen = join(write.seen, Context({}, frozenset((version.dot,))))
 
     def _note_expiry(self, request: ClientWrite) -> None:
-        """Record an attempt's expiry, which its node may have corrected to its own time."""
+        """Record an attempt's expiry, which expiries.py has checked against its node's time."""
         name, expires_ms = request.write_id, request.operation.expires_ms
         if (earlier_ms := self._expiry.get(name, expires_ms)) != expires_ms:
             self._corrected_expiries.setdefault(name, set()).add(earlier_ms)

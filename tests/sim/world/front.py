@@ -34,6 +34,7 @@ from kvnode.runtime.clients.pipeline import ClientStream
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
+from tests.sim.checks.expiries import check_expiry
 from tests.sim.checks.history import Level
 from tests.sim.checks.story import Broken
 from tests.sim.workloads.listing import check_page
@@ -73,6 +74,20 @@ class CheckedService(ClientService):
         self._world = world
         self.is_sending_heartbeats = False
         self.gate.enter = self._enter
+        self._admit_parts, self._parts.admit = self._parts.admit, self._admit
+        self._sent = kv_pb2.Puts()
+
+    def _take_operations(self, stream: ClientStream, request: kv_pb2.PipelineRequest, *more) -> int:
+        self._sent = request.puts
+        try:
+            return super()._take_operations(stream, request, *more)
+        finally:
+            self._sent = kv_pb2.Puts()
+
+    def _admit(self, ops: ClientOps, enter: Callable[[ClientOps], None]) -> None:
+        for write in ops.puts if self._sent.id else ():  # The executor's writes have no frame.
+            check_expiry(self._world.seed, write, self._sent, self._pump.clock.wall_ms())
+        self._admit_parts(ops, enter)
 
     def _enter(self, session: SessionId, ops: ClientOps, *, size: int) -> None:
         world, node = self._world, self._node.number
