@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar, assert_never
 
 from kvnode.core.base.batch import WriteBatch
@@ -77,6 +78,7 @@ from kvnode.core.messages.scans import ClientLists, SliceRequest
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.fallback import Fallback
+from kvnode.core.replica.future_members import newest_member
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.journal_origin import JournalOrigin
@@ -168,6 +170,7 @@ class Node:
         )  # fmt: skip
         self.replica.journal.origin = JournalOrigin(self.proposer.voter.store_id)
         store = LocalStore(scan, lambda: self.replica.batch)
+        self.replica.newest_member = partial(newest_member, store)
         self.runner = Runner(self.replica.request_ids, store)
         self.journal_responder = JournalResponder(self.replica, self.runner)
         self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels)

@@ -79,9 +79,12 @@ from kvnode.core.versions.record import (
 )
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import is_open
+from kvnode.core.versions.types.header import cleared_by
 from kvnode.core.versions.types.table import is_convergent
 from kvnode.core.writes.increment import Increment
-from kvnode.core.writes.operation import Change, Site
+from kvnode.core.writes.operation import Change, FutureRecord, Site
+from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.touch import Touch
 
 _NOTHING = Encoded(b"")
 _DONE, _WRITE = Status.DONE, WriteKind.WRITE  # Looked up once: access to enum members is slow.
@@ -125,8 +128,8 @@ class Replica(RecordStore):
 
     __slots__ = (
         "_issuer", "_partition_shift", "behind_ms", "clock", "has_repair_space",
-        "has_reserve", "is_behind", "losses", "narrow", "number", "peer_levels", "refuses",
-        "round_trips_us", "space", "topology",
+        "has_reserve", "is_behind", "losses", "narrow", "newest_member", "number", "peer_levels",
+        "refuses", "round_trips_us", "space", "topology",
     )  # fmt: skip
 
     def __init__(
@@ -174,6 +177,8 @@ class Replica(RecordStore):
         """Returns whether repairs may use the reserved space, which by default they may not. A
         store in memory allows it, because it must be able to refill from peers that are full.
         """
+        self.newest_member: Callable[[StorageKey, Record], int] = lambda _key, _record: 0
+        """Searches a typed key's members in the store (kvnode.core.replica.future_members)."""
         self.has_reserve = True
         """Whether the disk's reserved space is still free. On a full disk, only deletes may use
         it.
@@ -352,6 +357,8 @@ class Replica(RecordStore):
             elif (is_doubtful or operation.requires_read) and write.remote.record != mine:
                 self._repair_own(write, write.remote.record, now)
                 mine = self.peek(key)
+            if type(operation) in (Put, Delete, Touch):
+                self._require_older_members(write, mine)
             if (change := operation.apply(write, mine, self.site(key, at_ms=now_ms))) is None:
                 return None
         if change.kind is _WRITE:
@@ -361,6 +368,14 @@ class Replica(RecordStore):
         else:
             self.journal_unchanged(key, mine)
         return AppliedWrite.of(change, Encoded(self.held(key) or b""))
+
+    def _require_older_members(self, write: ClientWrite, record: Record) -> None:
+        """Raise FutureRecord if a member would survive a write because the clocks stepped back."""
+        latest = cleared_by(max(write.timestamp, self.clock.read(self.wall_ms)))
+        if self.clock.abandoned <= latest:
+            return
+        if (newest := self.newest_member(write.key, record)) > latest:
+            raise FutureRecord(newest, self.wall_ms)
 
     def _may_be_superseded(self, key: StorageKey, record: Record) -> bool:
         """Return whether a record has an ordinary version that the other replicas may have deleted

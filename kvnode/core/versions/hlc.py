@@ -33,11 +33,13 @@ def wall_ms(stamp: Timestamp) -> int:
 class HybridClock:
     """One node's hybrid logical clock. Callers pass in physical time, in ms since 1970."""
 
-    __slots__ = ("_max_skew_ms", "last")
+    __slots__ = ("_max_skew_ms", "abandoned", "last")
 
     def __init__(self, *, max_skew_ms: int) -> None:
         self.last = Timestamp(0)
         """The greatest timestamp issued or observed."""
+        self.abandoned = Timestamp(0)
+        """The greatest value of `last` that was discarded because physical time stepped back."""
         self._max_skew_ms = max_skew_ms
 
     def tick(self, now_ms: int) -> Timestamp:
@@ -53,7 +55,7 @@ class HybridClock:
         """Return the current timestamp for a message to a peer, without advancing the clock."""
         # `_known` is inlined here for speed, because this runs for every frame.
         if self.last >> LOGICAL_BITS > now_ms + self._max_skew_ms:
-            self.last = Timestamp(0)
+            self._abandon()
         last = self.last
         physical = now_ms << LOGICAL_BITS
         return last if last > physical else physical  # type: ignore[return-value]
@@ -64,15 +66,19 @@ class HybridClock:
         """
         # `_known` is inlined here for speed, because this runs for every write on every replica.
         latest_ms = now_ms + self._max_skew_ms
-        known = self.last if self.last >> LOGICAL_BITS <= latest_ms else 0
+        known = self.last if self.last >> LOGICAL_BITS <= latest_ms else self._abandon()
         if stamp > known and stamp >> LOGICAL_BITS <= latest_ms:
             self.last = stamp
 
     def _known(self, now_ms: int) -> Timestamp:
         """Return the last timestamp, or 0 if the physical clock has since been set far back."""
-        return (
-            self.last if self.last >> LOGICAL_BITS <= now_ms + self._max_skew_ms else Timestamp(0)
-        )
+        is_plausible = self.last >> LOGICAL_BITS <= now_ms + self._max_skew_ms
+        return self.last if is_plausible else self._abandon()
+
+    def _abandon(self) -> Timestamp:
+        """Reset the last timestamp to 0, and return that."""
+        self.abandoned, self.last = max(self.abandoned, self.last), Timestamp(0)
+        return self.last
 
     def past_ms(self, now_ms: int) -> int:
         """Return the latest time that has passed on every clock within the allowed skew."""

@@ -42,7 +42,11 @@ class Join(Operation):
         if proposal and not crdt.merge(crdt.state_of(record.versions), joined).ruling_header():
             change = self.apply(write, without_version(record, proposal), site)
             return change._replace(record=with_versions(change.record, proposal))
-        state = crdt.merge(crdt.state_of(record.versions), joined)
+        before = crdt.state_of(record.versions)
+        state = crdt.merge(before, joined)
+        if crdt is COUNTER and state.header and state.header.created > before.full_header().created:
+            # A key that is created in the future could be neither filled nor replaced.
+            site.require_plausible(state.header.created)
         return with_state(write.key, record, crdt, crdt.encoded(state), write.timestamp, site)
 
     def outcome(

@@ -25,10 +25,24 @@ from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.record import EncodedChange
+from kvproto.timestamps import ms_of_hlc
 
 
 class InvalidWrite(Exception):
     """The operation cannot be applied to the key's record, and a retry would fail too."""
+
+
+class FutureRecord(InvalidWrite):
+    """The operation would lose to a stored timestamp that is too far ahead for it to exceed.
+
+    Unlike other invalid writes, it can succeed later, or on a node whose clock is not behind.
+    """
+
+    def __init__(self, stamp: int, now_ms: int) -> None:
+        super().__init__(
+            f"the key was written with a timestamp that is {ms_of_hlc(stamp) - now_ms:,} ms ahead "
+            "of this node's clock; check the clocks, or retry when that time has passed"
+        )
 
 
 class RemoteRecord(NamedTuple):
@@ -81,6 +95,11 @@ class Site(NamedTuple):
     That is true on a replica, but a fallback node may have delivered and deleted some of those
     writes.
     """
+
+    def require_plausible(self, *stamps: int) -> None:
+        """Raise FutureRecord if a write must exceed these timestamps, and no write may."""
+        if (stamp := max(stamps)) >= self.future:
+            raise FutureRecord(stamp, self.now_ms)
 
 
 class Change(NamedTuple):

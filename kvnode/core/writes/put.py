@@ -138,6 +138,8 @@ class _Overwrite(Operation):
         # If an earlier attempt of this write has already reset the counter, do not reset it again,
         # because that would cancel the increments made since.
         if count.base is None or count.base.write_id != write.write_id:
+            # These states merge by timestamp, so a put cannot supersede a mistimed one.
+            site.require_plausible(count.full_header().least_stamp(0))
             value = None if self.is_tombstone else self.value
             base = CounterBase(write.timestamp, write.write_id, value, self.expires_ms)
             count = count.put(base._replace(is_sure=is_complete))

@@ -34,7 +34,7 @@ from kvnode.core.versions.touch_note import (
     touched_at,
     with_note,
 )
-from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.table import is_absence, type_of
 from kvnode.core.writes.counters import merged_count, with_count
 from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
@@ -77,14 +77,19 @@ class Touch(Operation):
         A version that was written or touched after this touch's timestamp stays unchanged, because
         this touch may be a delayed retry. `outcome` reports the later timestamp, and the client
         then retries with a higher one (docs/internals/write-path.md).
+
+        Raises:
+            FutureRecord: No retry could have a high enough timestamp.
         """
         if type_of(record) is COUNTER:
             count = COUNTER.state_of(record.versions).touch(write.timestamp, self.expires_ms)
+            site.require_plausible(_expiry_stamp(count))
             return with_count(write, record, count, site)._replace(kind=WriteKind.REPAIR)
         now_ms = self._time_ms(write, record, site.now_ms)
         alive = [version for version in record.versions if not version.is_absence(now_ms)]
         if not alive:
             return None  # The key was deleted, or has expired, since it was read.
+        site.require_plausible(*map(touched_at, alive))
         renewed, dot = {}, site.dot
         for version in alive:
             if touched_at(version) < write.timestamp:
@@ -103,11 +108,9 @@ class Touch(Operation):
     ) -> WriteOutcome:
         """Return the timestamp of any later write or touch that prevented this TTL update."""
         if (count := merged_count(change, states)) is not None:
-            if (header := count.ruling_header()) is not None:
-                latest = max(header.created, header.touched)
-                return WriteOutcome(latest if latest > write.timestamp else 0, number=TYPED_KEY)
-            latest = max(count.base.stamp, count.base.touched) if count.base else 0
-            return WriteOutcome(newer=latest if latest > write.timestamp else 0)
+            latest = _expiry_stamp(count)
+            number = b"" if count.ruling_header() is None else TYPED_KEY
+            return WriteOutcome(newer=latest if latest > write.timestamp else 0, number=number)
         later = [touched_after(one.versions, change.version, write.timestamp) for one in states]
         return WriteOutcome(newer=max(later))
 
@@ -126,6 +129,13 @@ class Touch(Operation):
             compression=old.compression,
             extension=with_note(replaced, TouchNote(*original, write.timestamp)),
         )
+
+
+def _expiry_stamp(count: CounterState) -> int:
+    """Return the timestamp that a touch of a counter or a typed key must exceed."""
+    if (header := count.ruling_header()) is not None:
+        return max(header.created, header.touched)
+    return max(count.base.stamp, count.base.touched) if count.base else 0
 
 
 def _have_values_lost(write: ClientWrite, record: Record, now_ms: int) -> bool:

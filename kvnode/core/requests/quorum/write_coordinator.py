@@ -52,7 +52,7 @@ from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
-from kvnode.core.writes.operation import InvalidWrite, RemoteRecord
+from kvnode.core.writes.operation import FutureRecord, InvalidWrite, RemoteRecord
 from kvproto.mergeable import MERGE_FIRST
 
 _BATCH_MAX = 128
@@ -383,7 +383,8 @@ class WriteCoordinator:
         text = str(exc)
         if isinstance(exc, RecordLimitExceeded):
             text = f"the write would give the key {exc}: {MERGE_FIRST}"
-        self._refuse(origin, write, (ErrorCode.INVALID_REQUEST, text))
+        code = ErrorCode.UNAVAILABLE if isinstance(exc, FutureRecord) else ErrorCode.INVALID_REQUEST
+        self._refuse(origin, write, (code, text))
 
     def _refuse(self, origin: int, write: ClientWrite, why: _Reason) -> None:
         self._ops.answer(origin, refused(write, *why))
