@@ -12,16 +12,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.keys import StorageKey, is_plain
+from kvnode.core.keys import StorageKey, is_member, is_plain, sort_part_at
 from kvnode.core.messages.events import GetResult
 from kvnode.core.messages.scans import KeyRange, ScanDetail, SliceResponse
 from kvnode.core.requests.latches.table import LatchTable
 from kvnode.core.requests.scan.page import PagePart
+from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.record import DELETED, timestamp_of
+from kvnode.core.versions.saved import header_of, saved
 from kvproto.timestamps import ms_of_hlc
 
 RECENT_MS = 1_000
 """A scan repeats the reads of at most the keys that the cluster can delete in this time."""
+_REPLACED_MS = 10_000
+"""A typed key that was deleted this recently is likely to have many deleted members."""
 TOKEN_BYTES = 8
 
 
@@ -61,6 +65,26 @@ def changing_keys(part: PagePart, what: ScanDetail) -> list[StorageKey]:
         and not b"" < part.place <= key
         and (key not in part.rows or (what is ScanDetail.RECORDS and part.rows[key] is not None))
     ]
+
+
+def cleared_at(keyspace: Keyspace, key: StorageKey, record: bytes) -> int:
+    """Return the timestamp up to which a typed key's members are deleted, or 0."""
+    header = header_of(saved(keyspace, key, record))
+    return header.cleared if header.created else 0
+
+
+def replaced_key_at_end(part: PagePart, keyspace: Keyspace, now_ms: int) -> StorageKey | None:
+    """Return the changing typed key among whose members a part of records ends, if there is one.
+
+    Its writers can leave deleted members behind faster than a throttled scan passes them.
+    """
+    last = next(reversed(part.records))
+    key = StorageKey(last[: sort_part_at(last)])
+    if not (is_member(last) and part.place.startswith(key) and part.rows and part.rows.get(key)):
+        return None
+    cleared = cleared_at(keyspace, key, part.records[key])
+    is_changing = latch_of(key) in part.changing or ms_of_hlc(cleared) > now_ms - _REPLACED_MS
+    return key if cleared and is_changing else None
 
 
 def may_return(part: PagePart, key: StorageKey, result: GetResult, now_ms: int) -> bool:

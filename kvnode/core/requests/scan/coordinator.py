@@ -76,7 +76,13 @@ from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.internal_requests import INTERNAL
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
-from kvnode.core.requests.scan.changing_keys import changing_keys, latch_of, may_return
+from kvnode.core.requests.scan.changing_keys import (
+    changing_keys,
+    latch_of,
+    may_return,
+    replaced_key_at_end,
+)
+from kvnode.core.requests.scan.latched_page import LatchedPage
 from kvnode.core.requests.scan.latched_reads import LatchedReads, is_of_one_key, narrowed_to
 from kvnode.core.requests.scan.merging import count_agreed, merge, merge_records, needs_votes
 from kvnode.core.requests.scan.page import PagePart, ScanPage
@@ -96,6 +102,7 @@ _ENDS_AT = attrgetter("ends_at")
 _WEAK_UNTIL = attrgetter("weak_until")
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _DROPPED = "the keyspace was dropped or flushed during the scan"
+_LATE = "the deadline passed"
 _BEHIND = "is receiving its hints"
 _OLD = "runs an older version that does not support scans"
 
@@ -178,8 +185,7 @@ class ScanCoordinator:
             if (refusal := self._refusal(request)) is not None:
                 self._send(event.session, refusal)
             elif is_of_one_key(request):
-                then = partial(self._on_latched_page, event.session, request)
-                self._latched.add(request, self._now, then)
+                self._latched.add(request, self._now, partial(self._send, event.session))
             elif self._queued or len(self._pages) >= PAGES_MAX:
                 self._queued[self._new_page(event.session, request)] = None
             else:
@@ -261,7 +267,9 @@ class ScanCoordinator:
         """Finish an iteration of the node's loop: time pages out, and resume waiting ones."""
         self._is_busy = is_busy
         for page in [page for page in (*self._pages, *self._queued) if page.ends_at <= self._now]:
-            page.failure = self._failed(page.request, ErrorCode.TIMEOUT, "the deadline passed")
+            if finished := page.finished_parts():
+                self._take_step(page, finished)
+            page.failure = self._failed(page.request, ErrorCode.TIMEOUT, _LATE)
             self._answer(page)
         for page in [*filter(_WEAK_UNTIL, self._pages)]:
             self._end_weak_wait_if_due(page)
@@ -340,12 +348,17 @@ class ScanCoordinator:
             self._finish_step_if_done(page)
 
     def _finish_step_if_done(self, page: ScanPage) -> None:
-        if not page.parts or not all(part.is_done for part in page.parts):
-            return
-        page.take_step()
+        finished = page.finished_parts()
+        if finished and (finished[-1] is page.parts[-1] or finished[-1].ends_early):
+            self._take_step(page, finished)
+            self._advance(page)
+
+    def _take_step(self, page: ScanPage, finished: Sequence[PagePart]) -> None:
+        """Add the finished parts to the page, and abandon the others."""
+        self._drop_parts(page)
+        page.take_step(finished, self._now)
         if self._is_busy and not page.is_small:
             self._throttled_until = page_rests_until(page.step_began, self._now)
-        self._advance(page)
 
     def _answer(self, page: ScanPage) -> None:
         self._drop_parts(page)
@@ -565,6 +578,10 @@ class ScanCoordinator:
         assert part.rows is not None
         if None in part.rows.values():
             self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
+        if part.records and (
+            last := replaced_key_at_end(part, page.request.keyspace, self._wall_ms)
+        ):
+            self._read_again(page, part, [last], with_members=True)
         if part.changing:
             self._read_again(page, part, changing_keys(part, page.request.what))
         page.trim(part)
@@ -616,7 +633,14 @@ class ScanCoordinator:
 
     # ---- keys that a command may be replacing --------------------------------------------
 
-    def _read_again(self, page: ScanPage, part: PagePart, keys: Sequence[StorageKey]) -> None:
+    def _read_again(
+        self,
+        page: ScanPage,
+        part: PagePart,
+        keys: Sequence[StorageKey],
+        *,
+        with_members: bool = False,
+    ) -> None:
         """Read keys under their latches, if the scan may wait for those."""
         request, rows = page.request, part.rows
         if not (keys and request.awaits_commands):
@@ -624,34 +648,37 @@ class ScanCoordinator:
         assert rows is not None
         for key in keys:
             if latch_of(key) not in request.held_latches:
-                then = partial(self._on_read_again, page, part, key, rows.get(key))
-                rows[key], read = None, narrowed_to(key, request)
-                page.latched_reads += 1
-                self._latched.add(read, self._now, then, lambda: part in page.parts)
+                then = partial(self._on_read_again, page, part, key, with_members=with_members)
+                rows[key], read = None, narrowed_to(key, request, with_members=with_members)
+                page.await_latch()
+                self._latched.add(read, self._now, then, partial(page.can_use, part))
         part.rows = dict(sorted(rows.items()))
 
     def _on_read_again(
-        self, page: ScanPage, part: PagePart, key: StorageKey, first: ListedKey | None,
-        result: ListResult | None,
-    ) -> None:  # fmt: skip
+        self,
+        page: ScanPage,
+        part: PagePart,
+        key: StorageKey,
+        result: ListResult | Failure,
+        *,
+        with_members: bool,
+    ) -> None:
         page.latched_reads -= 1
-        if part in page.parts and part.rows is not None and key in part.rows:
-            part.rows[key] = result.listed[0] if result and result.listed else first
-            if part.rows[key] is None:
-                del part.rows[key]
-            page.trim(part)
-            self._finish_step_if_done(page)
+        if part not in page.parts or part.rows is None or key not in part.rows:
+            return
+        if isinstance(result, Failure):
+            part.end_before(key, result)
+        elif with_members:
+            part.replace_from(key, result)
+        elif result.listed:
+            part.rows[key] = result.listed[0]
+        else:
+            del part.rows[key]
+        page.trim(part)
+        self._finish_step_if_done(page)
 
     def _start_latched(self, request: ClientList) -> None:
-        page = self._new_page(INTERNAL, request)
-        page.is_small = True  # Commands wait for this page, so it is neither queued nor throttled.
-        self._start(page)
-
-    def _on_latched_page(self, session: int, request: ClientList, page: ListResult | None) -> None:
-        if page is None:
-            self.on_lists(ClientLists(session, [request._replace(awaits_commands=False)]))
-        else:
-            self._send(session, page)
+        self._start(LatchedPage(INTERNAL, request, self._now))
 
     # ---- failures ------------------------------------------------------------------------
 

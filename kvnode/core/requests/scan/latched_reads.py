@@ -2,7 +2,7 @@
 
 Invariants:
 - A read holds one latch, and waits for no other meanwhile.
-- A latch that stays busy delays a scan, but does not fail it.
+- A read whose latch stays busy fails with a retryable error. It never goes on without the latch.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages.events import Failure, Instant
+from kvnode.core.messages.events import ErrorCode, Failure, Instant, Outcome
 from kvnode.core.messages.scans import ClientList, ListResult, ScanDetail
+from kvnode.core.requests.key_ranges import behind_all
 from kvnode.core.requests.latches.requester import Hold, Latches
 from kvnode.core.requests.latches.table import READING
 from kvnode.core.requests.quorum.internal_requests import InternalRequests
@@ -25,8 +26,9 @@ NESTED_WAIT_MS = 500
 _READS_AT_ONCE = 32
 _POLL_US = 2_000
 """The pause between checks for a latch, which is granted between turns."""
+_BUSY = "other commands kept a key busy while the scan waited for it; try again"
 
-_Then: TypeAlias = Callable[[ListResult | None], None]
+_Then: TypeAlias = Callable[[ListResult | Failure], None]
 
 
 class _LatchedRead(NamedTuple):
@@ -34,6 +36,9 @@ class _LatchedRead(NamedTuple):
     gives_up_at: int
     then: _Then
     is_wanted: Callable[[], object]
+
+    def give_up(self) -> None:
+        self.then(Failure(self.request.id, ErrorCode.TIMEOUT, Outcome.NONE, _BUSY, 0, ()))
 
 
 def is_of_one_key(request: ClientList) -> bool:
@@ -43,10 +48,11 @@ def is_of_one_key(request: ClientList) -> bool:
     return request.awaits_commands and len(start) == TOKEN_BYTES and end == latch_of(start) + 1
 
 
-def narrowed_to(key: StorageKey, request: ClientList) -> ClientList:
+def narrowed_to(key: StorageKey, request: ClientList, *, with_members: bool) -> ClientList:
     """Return the request for one key of a scan."""
     what = ScanDetail.KEYS if request.what is ScanDetail.COUNT else request.what
-    return request._replace(span=request.span.after(key), stop=key + b"\0", what=what, is_use=False)
+    stop = behind_all(key) if with_members else key + b"\0"
+    return request._replace(span=request.span.after(key), stop=stop, what=what, is_use=False)
 
 
 class LatchedReads:
@@ -73,7 +79,7 @@ class LatchedReads:
         then: _Then,
         is_wanted: Callable[[], object] = lambda: True,
     ) -> None:
-        """Queue a read. `then` gets its page, or None if the latch or the page was unavailable."""
+        """Queue a read. `then` gets its page, or the failure of the wait or of the page."""
         wait_us = (request.deadline_us - now) // 2
         if request.held_latches:
             wait_us = min(wait_us, 1_000 * NESTED_WAIT_MS)
@@ -88,7 +94,7 @@ class LatchedReads:
         for _ in range(len(self._queued)):
             read = self._queued.popleft()
             if now >= read.gives_up_at or not read.is_wanted():
-                read.then(None)
+                read.give_up()
             elif len(self._waiting) + self._running < _READS_AT_ONCE:
                 self._waiting[self._acquire(read.request)] = read
             else:
@@ -103,7 +109,7 @@ class LatchedReads:
             elif now >= read.gives_up_at or not read.is_wanted():
                 del self._waiting[hold]
                 self._latches.release(hold)
-                read.then(None)
+                read.give_up()
 
     def _acquire(self, request: ClientList) -> Hold:
         wanted = {request.keyspace.name: {latch_of(request.span.start): READING}}
@@ -113,6 +119,6 @@ class LatchedReads:
         self._running -= 1
         self._latches.release(hold)
         if isinstance(page, Failure):
-            read.then(None)
+            read.then(page._replace(id=read.request.id))
         else:
             read.then(page._replace(id=read.request.id, is_latched=not hold.lacks_majority))

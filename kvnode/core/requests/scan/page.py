@@ -17,7 +17,7 @@ bounded whatever is stored, and every step advances that position.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Sequence, Set
 from itertools import accumulate, islice
 from typing import NamedTuple
 
@@ -54,6 +54,10 @@ timeout is left.
 _ROUND_TRIPS = 16
 """A page gets extra time for this many round trips to another region. Every page begins with narrow
 steps, so short pages would never reach the wide ones.
+"""
+_STEP_TIMES = 8
+"""A step may take this many times as long as the previous one before the page ends without it.
+Otherwise a slow node would abandon every wide step, and return one partition in each page.
 """
 _GROWTH = 16
 """If a step of a scan finds no matching key, the next step reads this many times as many
@@ -106,7 +110,7 @@ class PagePart:
         """The keys found in this partition, in scan order, or None until r owners have responded. A
         key maps to None while its quorum read is outstanding.
         """
-        self.records: Mapping[StorageKey, bytes] = {}
+        self.records: dict[StorageKey, bytes] = {}
         """The merged records, if the scan returns whole records."""
         self.changing: set[int] = set()
         """The tokens that a command may be replacing, according to any response."""
@@ -127,6 +131,11 @@ class PagePart:
         if self.failure is not None and self.rows is None:
             return True
         return self.rows is not None and None not in self.rows.values()
+
+    @property
+    def ends_early(self) -> bool:
+        """Whether this part lacks the end of its range, so no later part can count."""
+        return bool(self.place) or self.failure is not None
 
     @property
     def held(self) -> SizeEstimate:
@@ -190,6 +199,13 @@ class PagePart:
         self._keep(list(self.rows).index(key))
         self.failure = why
 
+    def replace_from(self, key: StorageKey, page: ListResult) -> None:
+        """Replace the end of this part with a page that begins at a key."""
+        assert self.rows is not None
+        self._keep(list(self.rows).index(key))
+        self.rows.update((row.key, row) for row in page.listed)
+        self.place = page.place
+
     def trim(self, wanted: int) -> None:
         """Drop the keys after the first `wanted`, once those first keys are all known to exist.
 
@@ -241,9 +257,9 @@ class ScanPage:
     """One scan page in progress."""
 
     __slots__ = (
-        "_bytes", "_first", "_held", "_last", "_records_per_key", "_soft_end", "count", "ends_at",
-        "failure", "is_remote", "is_small", "latched_reads", "listed", "parts", "place", "request",
-        "session", "step_began", "step_keys", "weak_until", "width",
+        "_bytes", "_first", "_hard_end", "_held", "_last", "_records_per_key", "_soft_end", "count",
+        "ends_at", "failure", "is_remote", "is_small", "latched_reads", "listed", "parts", "place",
+        "request", "session", "step_began", "step_keys", "weak_until", "width",
     )  # fmt: skip
 
     def __init__(
@@ -267,7 +283,7 @@ class ScanPage:
         self.weak_until: Instant | None = None
         """When this step stops waiting, and counts the replicas that are behind."""
         time_us = request.deadline_us - now
-        self.ends_at = Instant(request.deadline_us - time_us // _MARGIN_DIVISOR)
+        self.ends_at = self._hard_end = Instant(request.deadline_us - time_us // _MARGIN_DIVISOR)
         """The time at which the page is returned even if requests to replicas are still
         outstanding.
 
@@ -376,16 +392,38 @@ class ScanPage:
         )
         return slice_request
 
-    def take_step(self) -> None:
+    def await_latch(self) -> None:
+        """Let this step wait for a latch. A new page would lose its place in the latch's queue."""
+        self.latched_reads += 1
+        self.ends_at = self._hard_end
+
+    def can_use(self, part: PagePart) -> bool:
+        """Return whether a part belongs to this step, and follows no part that ends early."""
+        return part in self.parts and not any(
+            each.ends_early for each in self.parts[: self.parts.index(part)]
+        )
+
+    def finished_parts(self) -> list[PagePart]:
+        """Return the step's leading parts that are done, up to the first one that ends early."""
+        finished = []
+        for part in self.parts:
+            if not part.is_done:
+                break
+            finished.append(part)
+            if part.ends_early:
+                break
+        return finished
+
+    def take_step(self, parts: Sequence[PagePart], now: Instant) -> None:
         """Add the results of the finished step to the page, and size the next step.
 
         Partitions are added in order, up to the first one that was not read completely.
         """
-        parts, self.parts = self.parts, []
         # `all` stops at the first partition that was not read completely.
         is_whole = all(map(self._take, parts))
         if self.has_moved:
-            self.ends_at = self._soft_end
+            overdue_at = Instant(now + _STEP_TIMES * (now - self.step_began))
+            self.ends_at = min(self._hard_end, max(self._soft_end, overdue_at))
         if not self._is_complete:
             self._size_next_step(parts, is_whole=is_whole)
 
@@ -404,7 +442,8 @@ class ScanPage:
         self._records_per_key = max(1.0, examined / found) if found else _GROWTH * examined
         # After a partition that was not read completely, read one partition at a time. Only a step
         # with a single partition may return a record that exceeds the byte limit.
-        self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
+        growth = 4 if self._held.keys else _GROWTH
+        self.width = min(growth * self.width, self._width_for(self._held)) if is_whole else 1
 
     def trim(self, part: PagePart) -> None:
         """Drop the keys of `part` that would exceed the page's limit on keys."""

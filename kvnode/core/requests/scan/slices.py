@@ -52,6 +52,10 @@ from kvproto.typed_keys import MEMBER_MARK
 
 _compiled = compiled("filter_slice")
 _TOKEN_BYTES = 8
+_FREE_SKIPS = 4
+"""A slice passes the unwanted members of this many keys without counting them as examined.
+Otherwise one large key would end the slice, and make all partitions look full to the coordinator.
+"""
 
 
 class SliceReader:
@@ -118,7 +122,7 @@ class SliceReader:
         # The store's keyspace index can only skip whole tokens (key hashes). All entries of a
         # collection share one token, so the index cannot help there.
         keyspace = b"" if _is_one_token(request.span) else keyspace_of_head(request.span.head)
-        result = None
+        result, skips = None, _FREE_SKIPS
         while True:
             span = request.span
             pairs, is_last = self._runner.store.scan(
@@ -128,6 +132,8 @@ class SliceReader:
             step = slice_of(request, pairs, self._status(request), is_whole=is_last)
             if keyspace and (gone := just_deleted_tokens(step, pairs, self._runner.tick.wall_ms)):
                 step = step._replace(changing=gone)
+            if keyspace and skips and (unwanted := _unwanted_at_end(pairs, span)):
+                step, skips = step._replace(examined=step.examined - unwanted), skips - 1
             result = step if result is None else _joined(result, step)
             place, limit = step.place, request.limit - step.examined
             if not (place and limit > 0 and place == _position_after(pairs[-1][0], span)):
@@ -142,6 +148,13 @@ class SliceReader:
 
 def _is_one_token(span: KeyRange) -> bool:
     return span.start[:_TOKEN_BYTES] == span.end[:_TOKEN_BYTES]
+
+
+def _unwanted_at_end(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange) -> int:
+    """Return how many of the last pairs are members of one key that the scan does not want."""
+    if not (pairs and (span.is_plain or span.hides_members) and is_member(pairs[-1][0])):
+        return 0
+    return len(pairs) - bisect_left(pairs, (members_of(pairs[-1][0])[0],))
 
 
 def _digest_only(full: SliceResponse) -> SliceResponse:

@@ -32,6 +32,7 @@ from kvnode.core.versions.record import decode
 from kvnode.core.versions.saved import saved, saved_versions
 from kvproto.mergeable import mergeable_id
 from kvproto.stragglers import CONCLUSIVE
+from kvproto.typed_keys import MEMBER_MARK
 from tests.support.core.cluster import Cluster
 from tests.support.core.scans import request_page, scan_all, scan_cluster, scan_page, store
 from tests.unit.core.builders import (
@@ -512,3 +513,21 @@ def test_scan_asks_a_slow_replica_only_if_it_needs_that_replica() -> None:
     assert 3 not in {to for _, to, message in cluster.sent if isinstance(message, SliceRequest)}
     cluster.stop(2)
     assert len(scan_all(cluster, EVERY)) == 300
+
+
+def test_the_members_of_large_keys_make_a_scan_of_keys_repeat_no_partition() -> None:
+    cluster, partitions = scan_cluster(3), {}
+    for key in KEYS[:3]:
+        for name in (b"", *(MEMBER_MARK + b"%d" % number for number in range(300))):
+            stored = StorageKey(key + name)
+            store(cluster, stored, record(version("a1", key=stored)))
+
+    def note(_sender: int, _receiver: int, message: object) -> bool:
+        for each in getattr(message, "requests", [message]):
+            if isinstance(each, SliceRequest):
+                partitions[each.id] = each.partition
+        return False
+
+    cluster.hold(note)
+    assert len(scan_all(cluster, EVERY, limit=10)) == 3
+    assert len(partitions) == len({*partitions.values()}) > 0

@@ -28,6 +28,7 @@ def take(
     examined: int = 0,
     place: bytes = b"",
     why: Failure | None = None,
+    now: Instant = NOW,
 ) -> None:
     """Run the next step, in which every part returns these rows."""
     made.parts = [
@@ -39,7 +40,7 @@ def take(
         part.responses, part.place, part.failure = {1: response}, place, why
         part.examined = examined
         part.rows = {row.key: row for row in rows}
-    made.take_step()
+    made.take_step(made.parts, now)
 
 
 def rows(count: int, *, size: int = 0) -> list[ListedKey]:
@@ -52,7 +53,7 @@ def test_sparse_partitions_are_scanned_many_at_a_time() -> None:
     while not made.is_over(NOW):
         widths.append(made.width)
         take(made)
-    assert widths == [1, 4, 16, SLICES_AT_ONCE, SLICES_AT_ONCE, SLICES_AT_ONCE, SLICES_AT_ONCE]
+    assert widths == [1, 16, SLICES_AT_ONCE, SLICES_AT_ONCE, SLICES_AT_ONCE, SLICES_AT_ONCE]
     assert made.result().place == b""
 
 
@@ -110,7 +111,7 @@ def test_failure_ends_the_page_before_the_failed_key() -> None:
     assert not part.is_done
     part.end_before(StorageKey(some[1].key), why)
     assert part.is_done
-    made.take_step()
+    made.take_step(made.parts, NOW)
     assert made.failure is why
     assert made.result().place == some[1].key
 
@@ -121,3 +122,16 @@ def test_small_collection_range_requests_only_its_limit() -> None:
     assert made.keys_each == 50
     assert len(made.next_parts(BITS)) == 1
     assert not page(entries_of(DEFAULT, b"room")).is_small
+
+
+def test_a_page_on_a_slow_node_has_time_for_its_next_step() -> None:
+    made = page()
+    take(made, now=at(PAGE_US // 2))
+    assert at(2 * PAGE_US) < made.ends_at < made.request.deadline_us
+
+
+def test_a_page_that_has_advanced_still_waits_for_a_latch() -> None:
+    made = page()
+    take(made)
+    made.await_latch()
+    assert made.ends_at == page().ends_at
