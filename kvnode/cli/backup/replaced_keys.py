@@ -56,12 +56,14 @@ class _KeyRecords(NamedTuple):
 
     async def page(self, cursor: bytes | None) -> KeyPage[SavedRecord]:
         page = KeyPage(*await self.source.key_page(self.key, cursor or b""))
-        if cursor or page.is_latched:
+        if cursor:
             return page
-        # The node is older than 0.6.0, or it has not got the latch.
-        if not await self.source.await_commands(self.key):
-            raise KeyChanged
-        return KeyPage(*await self.source.key_page(self.key, b""))
+        if not page.is_latched:  # The node is older than 0.6.0, or its latch has no majority.
+            if not await self.source.await_commands(self.key):
+                raise KeyChanged
+            page = KeyPage(*await self.source.key_page(self.key, b""))
+        own = (each.versions for each in page.items[:1] if not each.collection)
+        return page._replace(own_record=next(own, b""))
 
 
 class _HeldKey(NamedTuple):
@@ -79,13 +81,14 @@ async def unmixed_records(
     `on_unstable` receives each key that was being replaced during every attempt to read it.
     """
     held: _HeldKey | None = None
+    verifier = _Verifier(source, on_unstable)
     with Spool[SavedRecord]() as spool:
         async with aclosing(source.saved_pages()) as pages:
             async for page in pages:
                 recent_ms = 1_000 * (time.time() - _RECENT_S)
                 for run in _runs(page):
                     if held is not None and run[0].collection != held.own.key:
-                        for record in await _verified(source, held, spool, on_unstable):
+                        for record in await verifier.verified(held, spool):
                             yield record
                         spool.clear()
                         held = None
@@ -98,7 +101,7 @@ async def unmixed_records(
                     else:
                         spool.add(run)
         if held is not None:
-            for record in await _verified(source, held, spool, on_unstable):
+            for record in await verifier.verified(held, spool):
                 yield record
 
 
@@ -133,17 +136,21 @@ def _is_string(record: bytes) -> bool:
     return any(not version.is_deleted for version in saved_contents(record).versions)
 
 
-async def _verified(
-    source: RecordSource,
-    held: _HeldKey,
-    spool: Spool[SavedRecord],
-    on_unstable: Callable[[bytes], None],
-) -> Spool[SavedRecord]:
-    """Return the spool of a key's records, which is filled again if they may not fit together."""
-    own, key = held.own, held.own.key
-    after = await source.own_record(key)
-    if after is None or not (held.is_just_deleted or is_replaced(own.versions, after)):
+class _Verifier:
+    """Checks the held keys of one scan with few requests, because each one waits for a latch."""
+
+    def __init__(self, source: RecordSource, on_unstable: Callable[[bytes], None]) -> None:
+        self._source, self._on_unstable = source, on_unstable
+        self._has_key_pages = False
+
+    async def verified(self, held: _HeldKey, spool: Spool[SavedRecord]) -> Spool[SavedRecord]:
+        """Return the spool of a key's records, filled again if they may not fit together."""
+        own, key = held.own, held.own.key
+        if not (held.is_just_deleted and self._has_key_pages):
+            after = await self._source.own_record(key)
+            self._has_key_pages = after is not None
+            if after is None or not (held.is_just_deleted or is_replaced(own.versions, after)):
+                return spool
+        if not await read_whole_async(_KeyRecords(self._source, key), spool):
+            self._on_unstable(key)
         return spool
-    if not await read_whole_async(_KeyRecords(source, key), spool):
-        on_unstable(key)
-    return spool

@@ -32,6 +32,8 @@ class KeyPage(NamedTuple, Generic[T]):
     """The position of the next page, or a false value if this page is the last."""
     is_latched: bool = True
     """Whether the node read the page between two commands."""
+    own_record: bytes | None = None
+    """In a first page, the key's own record from no later than the items, if it is available."""
 
 
 class KeySource(Protocol[T]):
@@ -79,8 +81,8 @@ def is_replaced(before: bytes, after: bytes) -> bool:
 def _read(source: KeySource[T], spool: Spool[T]) -> Generator[Any, Any, bool]:
     for _ in range(_ATTEMPTS):
         try:
-            before = yield source.own_record()
             page: KeyPage[T] = yield source.page(None)
+            before = page.own_record
             spool.clear()
             spool.add(page.items)
             if page.is_latched and not page.following:

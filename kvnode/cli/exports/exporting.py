@@ -2,6 +2,9 @@
 
 An output file is written atomically and contains each key once. A typed key has a row for each of
 its members. A key that cannot be exported is reported, and the export continues with the others.
+
+An export first lists all keys, and then scans the plain values. Each listed key that this scan has
+not returned is read with Redis commands, so a key that changes its type is exported exactly once.
 """
 
 from __future__ import annotations
@@ -11,9 +14,9 @@ import io
 import math
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from itertools import chain, islice, repeat
+from itertools import islice, repeat
 from typing import BinaryIO
 
 import kvclient
@@ -23,17 +26,20 @@ from kvnode.cli.cluster import target
 from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.data import notes
 from kvnode.cli.data.files import SHOWN_MAX
+from kvnode.cli.data.spool import Spool
 from kvnode.cli.errors import FAILED
 from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.rows import Missing, Row
+from kvnode.cli.exports.seen_keys import SeenKeys
 from kvnode.cli.exports.source import VALUE_MAX
-from kvnode.cli.exports.typed_reads import member_rows, typed_keys
+from kvnode.cli.exports.typed_reads import KeyAndType, listed_keys, member_rows
 from kvnode.cli.progress import progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.storage.durable import is_stream, writing
 
 _SEPARATORS = {"csv": ",", "tsv": "\t"}
 """The separator of each table format, by file extension."""
+_SPOOLED_AT_ONCE = 4_096
 _COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _INCOMPLETE = "the output is incomplete; nothing was changed in the cluster"
 _FINISHED = "the export had finished before the interrupt, so no work was cut short"
@@ -48,6 +54,7 @@ def export(arguments: Arguments) -> int:
         ) as client,
         _written(arguments.out) as file,
         GenerationGuard(client) as guard,
+        Spool[KeyAndType]() as listed,
     ):
         asyncio.run(wait_for_replicas(client.topology, [arguments.keyspace], arguments.timeout))
         guard.add(arguments.keyspace)
@@ -57,14 +64,14 @@ def export(arguments: Arguments) -> int:
         # If the keyspace has a default TTL, write "never" for values without an expiry. Otherwise a
         # re-import would give them that TTL.
         writes_never = settings is not None and settings.ttl_ms > 0
-        # Only a table with typed keys has their columns, so look for one before the header.
-        typed = typed_keys(keyspace, arguments.prefix, arguments.timeout)
-        first, last_typed = list(islice(typed, 1)), None
-        sheet = RowWriter(file, _SEPARATORS.get(kind), has_typed_keys=bool(first))
-        rows = chain(
-            rows_of(keyspace, arguments.prefix, arguments.timeout),
-            member_rows(keyspace, chain(first, typed), arguments.timeout),
-        )
+        keys = listed_keys(keyspace, arguments.prefix, arguments.timeout)
+        while some := list(islice(keys, _SPOOLED_AT_ONCE)):
+            listed.add(some)
+        has_typed_keys, last_typed = any(key_type for _, key_type in listed), None
+        sheet = RowWriter(file, _SEPARATORS.get(kind), has_typed_keys=has_typed_keys)
+        rows = _all_rows(keyspace, listed, arguments.prefix, arguments.timeout)
+        if kind in _SEPARATORS and not has_typed_keys:
+            rows = _without_typed_keys(rows)
         with progress("exported", noun="keys") as shown, ExitStack() as stack:
             stack.callback(sheet.end)
             for row in rows:
@@ -87,6 +94,31 @@ def export(arguments: Arguments) -> int:
         advice = "to compress an export, pipe it into gzip or a similar program"
         print(f"kvnode: {arguments.out} is not compressed; {advice}", file=sys.stderr)
     return FAILED if missing else 0
+
+
+def _all_rows(
+    keyspace: kvclient.Keyspace, listed: Iterable[KeyAndType], prefix: bytes, timeout_s: float
+) -> Iterator[Row | Missing]:
+    """Yield the values and the entries, and then the rows of the other listed keys."""
+    seen = SeenKeys()
+    for row in rows_of(keyspace, prefix, timeout_s):
+        if not row.collection:
+            seen.add(b"", row.key)
+        yield row
+    others = (each for each in listed if not seen.contains(b"", each[0]))
+    yield from member_rows(keyspace, others, timeout_s)
+
+
+def _without_typed_keys(rows: Iterator[Row | Missing]) -> Iterator[Row | Missing]:
+    """Report each typed key once in place of its rows, for a table that lacks their columns."""
+    reported = None
+    for row in rows:
+        if isinstance(row, Missing) or row.key_type is None:
+            yield row
+        elif row.key != reported:
+            reported = row.key
+            why = "it became a typed key after the table's header was written: export again"
+            yield Missing(row.key, why)
 
 
 def rows_of(

@@ -1,4 +1,4 @@
-"""Remembers which keys an import has already seen, in 8 bytes per key.
+"""Remembers which keys an import or an export has already seen, in 8 bytes per key.
 
 A Python set would need about ten times as much. Keys are compared by an 80-bit hash, which makes a
 false match negligible for any file.

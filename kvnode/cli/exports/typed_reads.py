@@ -5,20 +5,24 @@ read page by page. Like the export as a whole, its rows are then no snapshot, bu
 member that existed throughout.
 
 A key is read again if it is deleted or replaced, or if a list's items shift between two pages. Its
-pages wait in a temporary file, so that the output has no rows of a failed attempt.
+pages wait in a temporary file, so that the output has no rows of a failed attempt. The second
+attempt reads the key with one command, which no writer can interrupt, if it fits into one reply.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import kvclient
+from kvclient._calls.commands import NO_COMMANDS
 from kvclient._routing.outages import QuorumLost
 from kvnode.cli.data.spool import Spool
 from kvnode.cli.data.whole_keys import KeyChanged, KeyPage, read_whole
 from kvnode.cli.exports.rows import Missing, Row
+from kvnode.redis.protocol.replies import float_text
 from kvproto.typed_keys import KeyType
 
 _KEYS_AT_ONCE = 32
@@ -26,8 +30,18 @@ _PAGE_MEMBERS = 1_000
 _LIST_PAGE_ITEMS = 65_536
 """A list has large pages, because pops and pushes can shift its items only between two commands."""
 _TYPES = {each.word: each for each in KeyType}
-_REDIS_TYPES = _TYPES | {"zset": KeyType.SORTED_SET}
 _SCANS = {KeyType.HASH: "HSCAN", KeyType.SET: "SSCAN", KeyType.SORTED_SET: "ZSCAN"}
+_WHOLE_READS: dict[KeyType | None, tuple[Any, ...]] = {
+    None: ("GET",),
+    KeyType.HASH: ("HGETALL",),
+    KeyType.SET: ("SMEMBERS",),
+    KeyType.SORTED_SET: ("ZRANGE", 0, -1, "WITHSCORES"),
+    KeyType.LIST: ("LRANGE", 0, -1),
+    KeyType.STREAM: ("XRANGE", "-", "+"),
+}
+"""For each type, the command that returns a whole key, and its arguments after the key."""
+KeyAndType: TypeAlias = tuple[bytes, KeyType | None]
+"""The type of a plain value is None."""
 
 
 class _Page(NamedTuple):
@@ -35,7 +49,7 @@ class _Page(NamedTuple):
 
     key: bytes
     key_type: KeyType | None
-    """None if a plain value has replaced the typed key."""
+    """None for a plain value."""
     size: int
     start: Any = None
     """The cursor, index or id at which the page begins. None is the start of the key."""
@@ -78,17 +92,16 @@ class _Page(NamedTuple):
         return rows, self._replace(start=following) if following else None
 
 
-def typed_keys(
+def listed_keys(
     keyspace: kvclient.Keyspace, prefix: bytes, timeout_s: float
-) -> Iterator[tuple[bytes, KeyType]]:
-    """Yield the typed keys with a prefix."""
+) -> Iterator[KeyAndType]:
+    """Yield the keys with a prefix."""
     for key, word in keyspace.key_types(prefix, timeout=timeout_s).read_ahead():
-        if word in _TYPES:
-            yield key, _TYPES[word]
+        yield key, _TYPES.get(word)
 
 
 def member_rows(
-    keyspace: kvclient.Keyspace, keys: Iterator[tuple[bytes, KeyType]], timeout_s: float
+    keyspace: kvclient.Keyspace, keys: Iterator[KeyAndType], timeout_s: float
 ) -> Iterator[Row | Missing]:
     """Yield the rows of each key together, and those of a list or a stream in its order.
 
@@ -98,17 +111,25 @@ def member_rows(
     while some := list(islice(keys, _KEYS_AT_ONCE)):
         pages = [_Page(key, key_type, _PAGE_MEMBERS) for key, key_type in some]
         commands = [each for page in pages for each in (("PEXPIRETIME", page.key), page.command)]
-        try:
-            replies = keyspace.run_commands(commands, timeout=timeout_s)
-        except kvclient.PartialFailure as failure:
-            replies = [failure.results[at] for at in range(len(commands))]
-            if lost := [each for each in replies if isinstance(each, QuorumLost)]:
-                raise lost[0] from None
+        replies = _replies(keyspace, commands, timeout_s)
         for page, (expiry, first) in zip(pages, _pairs(replies), strict=True):
             try:
                 yield from _rows_of_key(keyspace, page, expiry, first, timeout_s)
             except kvclient.InvalidRequest as error:
                 yield Missing(page.key, str(error))
+
+
+def _replies(
+    keyspace: kvclient.Keyspace, commands: list[tuple[Any, ...]], timeout_s: float
+) -> list[Any]:
+    """Return the reply or the error of each of several commands."""
+    try:
+        return keyspace.run_commands(commands, timeout=timeout_s)
+    except kvclient.PartialFailure as failure:
+        replies = [failure.results[at] for at in range(len(commands))]
+        if lost := [each for each in replies if isinstance(each, QuorumLost)]:
+            raise lost[0] from None
+        return replies
 
 
 def _rows_of_key(
@@ -117,6 +138,8 @@ def _rows_of_key(
     """Yield a key's rows. `expiry` and `reply` are the replies so far, or their errors."""
     if expiry == -2:
         return  # The key has no members, or was deleted after the scan.
+    if first.key_type is None and NO_COMMANDS in str(expiry):
+        return  # The cluster is too old for typed keys, so the value was deleted.
     if not any(isinstance(each, kvclient.KVError) for each in (expiry, reply)):
         rows, following = first.parse(reply, max(0, expiry))
         if following is None:
@@ -139,23 +162,50 @@ class _KeyRows:
         self._keyspace, self._key, self._type, self._timeout_s = keyspace, key, key_type, timeout_s
         self._expiry = 0
         self._overlap: list[bytes] = []
+        self._attempts = 0
 
     def own_record(self) -> bytes | None:
         return self._keyspace._own_record(self._key, self._timeout_s)  # noqa: SLF001
 
     def page(self, page: _Page | None) -> KeyPage[Row]:
-        is_list = self._type is KeyType.LIST
-        if page is None:
-            self._expiry = self._run("PEXPIRETIME")
-            page = _Page(self._key, self._type, _LIST_PAGE_ITEMS if is_list else _PAGE_MEMBERS)
+        if page is not None:
+            return self._read(page)
+        self._attempts += 1
+        if self._attempts > 1 and (rows := self._all_rows()) is not None:
+            return KeyPage(rows)
+        own_record, self._expiry = self.own_record(), self._run("PEXPIRETIME")
+        size = _LIST_PAGE_ITEMS if self._type is KeyType.LIST else _PAGE_MEMBERS
+        return self._read(_Page(self._key, self._type, size))._replace(own_record=own_record)
+
+    def _all_rows(self) -> list[Row] | None:
+        """Find out the key's type, and return its rows unless the node fails to send them at once.
+
+        The commands for all types share one request, and so one latch.
+        """
+        reads = [("PEXPIRETIME",), *_WHOLE_READS.values()]
+        commands = [(name, self._key, *arguments) for name, *arguments in reads]
+        expiry, *replies = _replies(self._keyspace, commands, self._timeout_s)
+        if isinstance(expiry, kvclient.KVError):
+            raise expiry
+        if expiry == -2:
+            return []
+        for key_type, reply in zip(_WHOLE_READS, replies, strict=True):
+            if isinstance(reply, kvclient.WrongType):
+                continue
+            self._type = key_type
+            if not isinstance(reply, kvclient.KVError):
+                page = _Page(self._key, key_type, sys.maxsize)
+                return page.parse(_as_last_page(key_type, reply), max(0, expiry))[0] or None
+        return None
+
+    def _read(self, page: _Page) -> KeyPage[Row]:
         if self._expiry == -2:
             return KeyPage([])
         try:
             page, reply = _fetch(self._keyspace, page, self._timeout_s)
         except kvclient.WrongType:
-            self._type = _REDIS_TYPES.get(self._run("TYPE"))
             raise KeyChanged from None
-        if is_list:
+        if self._type is KeyType.LIST:
             if page.start and reply[:1] != self._overlap:
                 raise KeyChanged
             self._overlap = reply[-1:]
@@ -178,6 +228,15 @@ def _fetch(keyspace: kvclient.Keyspace, page: _Page, timeout_s: float) -> tuple[
             if page.size == 1 or isinstance(error, kvclient.WrongType):
                 raise
             page = page._replace(size=max(1, page.size // 8))
+
+
+def _as_last_page(key_type: KeyType | None, reply: Any) -> Any:
+    """Convert the reply to one of `_WHOLE_READS` into the reply to a page's command."""
+    if key_type is KeyType.HASH:
+        reply = [word for pair in reply.items() for word in pair]
+    elif key_type is KeyType.SORTED_SET:
+        reply = [word for member, score in reply for word in (member, float_text(score))]
+    return (0, reply) if key_type in _SCANS else reply
 
 
 def _pairs(words: list[Any]) -> Iterator[tuple[Any, Any]]:

@@ -84,7 +84,8 @@ async def imported(keyspace, rows):
 def export(keyspace, separator):
     file = io.BytesIO()
     sheet = RowWriter(file, separator, has_typed_keys=True)
-    for row in typed_reads.member_rows(keyspace, typed_reads.typed_keys(keyspace, b"", 60), 60):
+    typed = (each for each in typed_reads.listed_keys(keyspace, b"", 60) if each[1])
+    for row in typed_reads.member_rows(keyspace, typed, 60):
         sheet.write(row)
     sheet.end()
     return file.getvalue()
