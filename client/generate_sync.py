@@ -39,6 +39,7 @@ SOURCES = (
     "_api/async_keyspace.py",
     "_api/async_lease.py",
     "_api/async_typed.py",
+    "_api/async_update_queue.py",
     "_api/containers/async_base.py",
     "_api/containers/async_handles.py",
     "_api/containers/async_hashes.py",

@@ -38,6 +38,7 @@ from kvclient._base.ttl import ExpiresAt
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.feed_results import Change, ChangePage
 from kvclient._calls.scan_iterators import Listing
+from kvclient._calls.update_loop import DELETE
 from kvclient._routing.router import KeyspaceSettings, Member, Region, Topology
 from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
@@ -84,6 +85,7 @@ from kvproto.tls import TLS
 __version__ = "0.6.0"
 
 __all__ = [
+    "DELETE",
     "TLS",
     "AsyncClient",
     "AsyncCollection",

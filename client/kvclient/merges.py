@@ -1,8 +1,8 @@
 """Maps and sets that `update` can merge, for the JSON view of a keyspace or collection.
 
-    carts = db.as_json()
-    carts.update("cart:ada", set_fields({"milk": 2}), merge=merge_maps)
-    fields_of(carts.get("cart:ada", merge=merge_maps))  # {"milk": 2}
+    users = db.as_json()
+    users.update("prefs:ada", set_fields({"theme": "dark"}), merge=merge_maps)
+    fields_of(users.get("prefs:ada", merge=merge_maps))  # {"theme": "dark"}
 
 A map is stored as a JSON object with the last change of each field: `[time, value]`, or `[time]`
 after a removal. The time is in seconds since 1970. A set is a map whose values are all `true`.
@@ -10,7 +10,7 @@ after a removal. The time is in seconds since 1970. A set is a map whose values 
 Changes of different fields never affect each other. A change of a field replaces the change that
 its update has read, whatever the clocks say. Of two concurrent changes of one field, the one that
 is later by its client's clock wins. A removed field keeps its entry, so that no older sibling can
-bring it back.
+bring it back. Items that come and go, such as those of a cart, therefore belong in a hash.
 
 These are the last-writer-wins element set and map of Shapiro et al., "A comprehensive study of
 Convergent and Commutative Replicated Data Types" (2011). Their merge is commutative, associative
@@ -40,6 +40,8 @@ __all__ = [
 
 State: TypeAlias = dict[str, list[Any]]
 """A map or a set as it is stored."""
+_EARLIEST, _LATEST = 1e8, 1e12
+"""The range of an entry's time, from 1973 on. Other numbers reveal a plain document."""
 
 
 def merge_maps(siblings: Iterable[State]) -> State:
@@ -173,7 +175,7 @@ def _change(contents: Mapping[str, list[Any]]) -> Callable[[State | None], State
     names = [*map(_name, contents)]
 
     def change(stored: State | None) -> State:
-        changed, now = dict(_checked(stored)), round(time.time(), 6)
+        changed, now = dict(_checked(stored)), max(_EARLIEST, round(float(time.time()), 6))
         for name in names:
             after = math.nextafter(changed[name][0], math.inf) if name in changed else now
             changed[name] = [max(now, after), *contents[name]]
@@ -207,10 +209,12 @@ def _checked(stored: object) -> State:
     if not isinstance(stored, dict) or not all(map(_is_entry, stored.values())):
         raise DecodeError(
             "the value is not a map or set of kvclient.merges, which is a JSON object whose "
-            "fields are [time] or [time, value]"
+            "fields are [time] or [time, value]; read a plain document with get() alone"
         )
     return stored
 
 
 def _is_entry(entry: object) -> bool:
-    return type(entry) is list and 1 <= len(entry) <= 2 and type(entry[0]) in (float, int)
+    if type(entry) is not list or not 1 <= len(entry) <= 2:
+        return False
+    return type(entry[0]) is float and _EARLIEST <= entry[0] < _LATEST

@@ -22,12 +22,13 @@ from kvclient.merges import (
 )
 
 NAMES = st.sampled_from(["a", "b", "ä", ""])
-TIMES = st.sampled_from([0, 1, 1.0, 2.5, 1.8e9, 1e18])
+STORED_TIMES = st.sampled_from([1e8, 1.8e9, 1.8e9 + 2.5, 2.5e11])
+TIMES = STORED_TIMES | st.sampled_from([0, 2.5])
 VALUES = st.sampled_from([None, 0, 1, 1.0, True, "1", [1], {"x": 1, "y": 2}, {"y": 2, "x": 1}])
 
 
 def states(values):
-    entries = st.builds(lambda at, rest: [at, *rest], TIMES, st.lists(values, max_size=1))
+    entries = st.builds(lambda at, rest: [at, *rest], STORED_TIMES, st.lists(values, max_size=1))
     return st.dictionaries(NAMES, entries)
 
 
@@ -69,12 +70,24 @@ def test_concurrent_changes_of_different_members_both_take_effect(old, one_clock
 
 
 def test_the_later_of_two_concurrent_changes_of_a_member_wins_without_having_read_the_other():
-    added, removed = at(2, add_members("a"), None), at(3, remove_members("a"), None)
+    added, removed = at(2e9, add_members("a"), None), at(3e9, remove_members("a"), None)
     assert members_of(merge_sets([added, removed])) == set()
-    assert members_of(merge_sets([removed, at(4, add_members("a"), None)])) == {"a"}
+    assert members_of(merge_sets([removed, at(4e9, add_members("a"), None)])) == {"a"}
 
 
-@pytest.mark.parametrize("stored", [b"{}", "text", [], {"a": 1}, {"a": []}, {"a": ["1", 2]}])
+PLAIN_FIELDS = [
+    1,
+    [],
+    ["1", 2],
+    [52.5, 13.4],
+    [7],
+    [1_800_000_000, "x"],
+    [1.8e12, 1],
+    [float("nan")],
+]
+
+
+@pytest.mark.parametrize("stored", [b"{}", "text", [], *({"a": each} for each in PLAIN_FIELDS)])
 def test_a_value_of_another_shape_is_an_error_and_is_not_overwritten(stored):
     for use in (fields_of, set_fields({"b": 1}), lambda each: merge_maps([{}, each])):
         with pytest.raises(DecodeError):

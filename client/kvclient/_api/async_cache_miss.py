@@ -30,7 +30,7 @@ from time import monotonic
 from typing import Generic
 
 from kvclient._api.async_lease import AsyncLease
-from kvclient._api.background import AsyncRepeater
+from kvclient._base.background import AsyncRepeater
 from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.ttl import ExpiresAt, Lifetime

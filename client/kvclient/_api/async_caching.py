@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Any, cast
 
 from kvclient._api.async_cache_miss import AsyncCacheMiss
-from kvclient._api.background import AsyncCompute, async_result_of, async_sleep
+from kvclient._base.background import AsyncCompute, async_result_of, async_sleep
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.async_connection import AsyncConnection

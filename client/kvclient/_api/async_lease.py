@@ -37,8 +37,8 @@ from random import SystemRandom
 from types import TracebackType
 from typing import Self
 
-from kvclient._api.background import AsyncRepeater, async_sleep
 from kvclient._base import observers
+from kvclient._base.background import AsyncRepeater, async_sleep
 from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Name
 from kvclient._calls import conditions, validation

@@ -31,8 +31,8 @@ from hashlib import blake2b
 from time import monotonic
 from typing import Generic
 
-from kvclient._api.background import Repeater
 from kvclient._api.lease import Lease
+from kvclient._base.background import Repeater
 from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.ttl import ExpiresAt, Lifetime

@@ -18,8 +18,8 @@ from random import SystemRandom
 from time import monotonic
 from typing import Any, cast
 
-from kvclient._api.background import Compute, result_of, sleep
 from kvclient._api.cache_miss import CacheMiss
+from kvclient._base.background import Compute, result_of, sleep
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.computations import computing

@@ -4,8 +4,10 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Never, TypeVar, overload
 
@@ -14,10 +16,12 @@ from kvclient._api.conditional import Conditional
 from kvclient._api.counters import Counters
 from kvclient._api.expiry import Expiry
 from kvclient._api.mixins import ItemAccess
+from kvclient._api.update_queue import UpdateTurn
 from kvclient._base.advice import hide_catch_alls, wrong_put
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import BatchResults
+from kvclient._calls.connection_base import LEAST_S
 from kvclient._calls.listed_values import replacing_value
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_iterators import Listing, RowT, is_whole
@@ -302,7 +306,7 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         Args:
             key: The key, as str or bytes.
             change: Called once with the value, or with None if the key is absent. Returns the new
-                value, or None to delete the key.
+                value, or `kvclient.DELETE` to delete the key. None deletes it too.
             merge: Combines concurrent values, given newest first. Every client must compute the
                 same bytes from the same values.
             r: Replicas that must answer the read. Defaults to the keyspace's r. With 0, the update
@@ -313,8 +317,8 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
                 the key is absent. A merge of concurrent values gets the latest of their expiries. A
                 `touch` between the read and the write is overwritten.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
-            timeout: Seconds for the whole call, including retries. Defaults to the client's
-                timeout.
+            timeout: Seconds for the whole call. A client's updates of one key take turns, and by
+                default each has the client's timeout, counted from its turn.
 
         Returns:
             The value that the key has in the end, or None if it is absent.
@@ -334,8 +338,13 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
             consistency=consistency,
             collection=self._collection,
         )
+        name = (id(self._connection), self._name, self._collection, validation.key_bytes(key))
         try:
-            return self._connection.finish_steps(steps, timeout, self._session)
+            with closing(UpdateTurn(name)) as turn:
+                timeout_s, began = validation.timeout_seconds(timeout, math.inf), time.monotonic()
+                turn.wait(timeout_s / 2)
+                left_s = timeout and max(LEAST_S, timeout_s - (time.monotonic() - began))
+                return self._connection.finish_steps(steps, left_s, self._session)
         except Uncertain as error:
             unrepeatable(error)
             raise

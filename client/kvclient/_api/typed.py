@@ -17,13 +17,14 @@ from functools import partial
 from types import EllipsisType
 from typing import Never, overload
 
-from kvclient._api.background import Compute
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import TypedItemAccess
 from kvclient._base.advice import hide_catch_alls, wrong_put
+from kvclient._base.background import Compute
 from kvclient._base.ttl import TTL
 from kvclient._calls.connection_base import LEAST_S
 from kvclient._calls.formats import Format, T, TypedItems, key_list
+from kvclient._calls.update_loop import DELETE
 from kvclient._calls.validation import Key, timeout_seconds
 from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
 from kvclient.results import Latest, WriteResult
@@ -204,7 +205,7 @@ class TypedKeys(TypedItemAccess[T]):
     def update(
         self,
         key: Key,
-        change: Callable[[T | None], T | None],
+        change: Callable[[T | None], T | type[DELETE] | None],
         *,
         merge: Callable[[Sequence[T]], T],
         r: int | None = None,
@@ -216,11 +217,13 @@ class TypedKeys(TypedItemAccess[T]):
         """Change a value, and merge the result with concurrent changes so that none is lost.
 
         Concurrent changes can also arrive later, so read the key with `get(key, merge=merge)`.
+        The view of a model keeps the stored fields that its class lacks.
 
         Args:
             key: The key, as str or bytes.
             change: Called once with the decoded value, or with None if the key is absent or holds
-                a JSON null. Returns the new value, or None to delete the key.
+                a JSON null. Returns the new value, or `kvclient.DELETE` to delete the key. None
+                deletes it too, with a RuntimeWarning if the function has changed its argument.
             merge: Combines concurrent values, given newest first. Every client must compute the
                 same result from the same values.
             r: Replicas that must answer the read. Defaults to the keyspace's r. With 0, the update
@@ -230,7 +233,8 @@ class TypedKeys(TypedItemAccess[T]):
             keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
                 the key is absent. A `touch` between the read and the write is overwritten.
             consistency: `local`, `global` or `each`. Defaults to the client's or keyspace's level.
-            timeout: Seconds for the whole call.
+            timeout: Seconds for the whole call. A client's updates of one key take turns, and by
+                default each has the client's timeout, counted from its turn.
 
         Returns:
             The decoded value that the key has in the end, or None if it is absent.

@@ -9,11 +9,12 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
+from kvclient._base.background import sleep
 from kvclient._base.forks import ForkAware
 from kvclient._calls import large_values, validation
 from kvclient._calls.batches import BatchPart, parts_of
 from kvclient._calls.read_ahead import ReadAhead, fetch_page
-from kvclient._calls.update_loop import ResultT, Steps
+from kvclient._calls.update_loop import ResultT, Steps, backoff_s, is_crowded_out
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
@@ -112,7 +113,8 @@ class ConnectionBase(ForkAware, ABC):
         as_stored: bool = False,
     ) -> ResultT:
         """Run a generator's operations one by one within one timeout, and return its result."""
-        until = self._now() + validation.timeout_seconds(timeout, self.timeout_s)
+        began = self._now()
+        until = began + validation.timeout_seconds(timeout, self.timeout_s)
         while True:
             try:
                 operation = next(steps)
@@ -122,6 +124,8 @@ class ConnectionBase(ForkAware, ABC):
             share = OPTIONAL_SHARE if operation.kind.is_optional else 1
             left_s = max(LEAST_S, share * (until - self._now()))
             self.finish(operation, left_s, session, as_stored=as_stored)
+            if is_crowded_out(operation):
+                sleep(backoff_s(self._now() - began, until - self._now()))
 
     def page(
         self, request: pb.ListRequest, timeout: float | None, ahead: ReadAhead | None = None

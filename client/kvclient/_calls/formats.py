@@ -11,10 +11,12 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
+from functools import partial
+from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, cast
 
+from kvclient._base.caller import warn_caller
 from kvclient._base.ttl import TTL
-from kvclient._calls.update_loop import Change, Merge
+from kvclient._calls.update_loop import DELETE, Change, Merge
 from kvclient._calls.validation import (
     Items,
     Key,
@@ -42,6 +44,8 @@ TypedItems: TypeAlias = (
     | Iterable[tuple[Key, T] | tuple[Key, T, TTL]]
 )
 """The argument of a view's `put_many`."""
+Rewriter: TypeAlias = Callable[[Sequence[bytes], Sequence[T]], Callable[[T], bytes]]
+"""Takes stored values and their decoded forms, and returns the `dump` for their successor."""
 
 
 @dataclass(frozen=True)
@@ -53,19 +57,25 @@ class Format(Generic[T]):
         dump: Encodes a value. Raises TypeError or ValueError if it cannot.
         load: Decodes a value. Raises ValueError if it cannot.
         is_equal: Compares two values. It is None if a value has only one encoding.
+        rewriter: Preserves in an `update` what `load` ignores. It is None if that is nothing.
     """
 
     name: str
     dump: Callable[[T], bytes]
     load: Callable[[bytes], T]
     is_equal: Callable[[T, T], bool] | None = None
+    rewriter: Rewriter[T] | None = None
 
     @classmethod
     def with_equality(
-        cls, name: str, dump: Callable[[T], bytes], load: Callable[[bytes], T]
+        cls,
+        name: str,
+        dump: Callable[[T], bytes],
+        load: Callable[[bytes], T],
+        rewriter: Rewriter[T] | None = None,
     ) -> Format[T]:
         """Return a format whose values are equal if their encodings are, or if `==` says so."""
-        return cls(name, dump, load, lambda one, other: dump(one) == dump(other) or one == other)
+        return cls(name, dump, load, partial(_is_equal, dump), rewriter)
 
     def holds(self, stored: bytes, encoded: bytes) -> bool:
         """Return whether stored bytes stand for the value that this client has encoded."""
@@ -76,10 +86,10 @@ class Format(Generic[T]):
         except (TypeError, ValueError, RecursionError):
             return False
 
-    def encode(self, value: T) -> bytes:
+    def encode(self, value: T, dump: Callable[[T], bytes] | None = None) -> bytes:
         """Return a value as it is stored, or raise TypeError or InvalidRequest."""
         try:
-            return self.dump(value)
+            return (dump or self.dump)(value)
         except (ValueError, RecursionError) as error:
             raise InvalidRequest(f"value cannot be stored as {self.name}: {error}") from error
 
@@ -90,21 +100,49 @@ class Format(Generic[T]):
         encoded: Iterator[Any] = ((key, self.encode(value), *ttl) for key, value, *ttl in given)
         return encoded if isinstance(given, Iterator) else list(encoded)
 
-    def encode_change(self, key: Key, change: Callable[[T | None], T | None]) -> Change:
-        """Wrap an `update` callback so that it takes and returns bytes. None (absent key) passes
-        through unchanged.
-        """
+    def encode_change(
+        self, key: Key, change: Callable[[T | None], T | type[DELETE] | None]
+    ) -> Change:
+        """Wrap an `update` callback so that it takes and returns bytes, or None for no value."""
 
         def change_bytes(stored: bytes | None) -> bytes | None:
-            changed = change(self.decode_found(key, stored, None))
-            return None if changed is None else self.encode(changed)
+            values, encode = self._decode_for_rewrite(key, [] if stored is None else [stored])
+            changed = change(values[0] if values else None)
+            if changed is None and stored is not None and self._has_changed(values[0], stored):
+                warn_caller(
+                    "update deletes the key, because its function changed the value but returned "
+                    "None: return the value to store it, or kvclient.DELETE to delete the key"
+                )
+            return None if changed is None or changed is DELETE else encode(cast("T", changed))
 
         return change_bytes
 
     def encode_merge(self, key: Key, merge: Callable[[Sequence[T]], T]) -> Merge:
         """Wrap a `merge` callback so that it takes and returns encoded bytes."""
         require_callable("merge", merge)
-        return lambda siblings: self.encode(merge([self.decode(key, each) for each in siblings]))
+
+        def merge_bytes(siblings: Sequence[bytes]) -> bytes:
+            values, encode = self._decode_for_rewrite(key, siblings)
+            return encode(merge(values))
+
+        return merge_bytes
+
+    def _decode_for_rewrite(
+        self, key: Key, stored: Sequence[bytes]
+    ) -> tuple[list[T], Callable[[T], bytes]]:
+        """Return decoded values, and the function that encodes the value which replaces them."""
+        values = [self.decode(key, each) for each in stored]
+        return values, partial(
+            self.encode, dump=self.rewriter(stored, values) if self.rewriter else None
+        )
+
+    def _has_changed(self, value: T, stored: bytes) -> bool:
+        """Return whether a value has been changed in place since it was decoded from `stored`."""
+        before = self.load(stored)
+        try:
+            return self.is_equal is not None and not self.is_equal(value, before)
+        except (TypeError, ValueError, RecursionError):
+            return (value == before) is not True
 
     def decode(self, key: Key, stored: bytes) -> T:
         """Return the value that is stored under a key, or raise DecodeError."""
@@ -209,25 +247,31 @@ def codec_format(dumps: Callable[[T], bytes | str], loads: Callable[[bytes], T])
     """Return the format of `as_codec`. Any error of `loads` means that a value does not fit."""
     require_callable("dumps", dumps)
     require_callable("loads", loads)
-
-    def dump(value: T) -> bytes:
-        try:
-            encoded = dumps(value)
-        except (TypeError, ValueError):
-            raise
-        except Exception as error:
-            raise ValueError(f"{type(error).__name__}: {error}") from error
-        if not isinstance(encoded, str | bytes | bytearray | memoryview):
-            raise TypeError(f"dumps must return bytes or str, got {type(encoded).__name__}")
-        return encoded.encode() if isinstance(encoded, str) else bytes(encoded)
-
-    def load(stored: bytes) -> T:
-        try:
-            return loads(stored)
-        except Exception as error:
-            raise ValueError(f"{type(error).__name__}: {error}") from error
-
+    dump, load = partial(_dump_with, dumps), partial(_load_with, loads)
     return Format.with_equality("a value of the view's codec", dump, load)
+
+
+def _dump_with(dumps: Callable[[T], bytes | str], value: T) -> bytes:
+    try:
+        encoded = dumps(value)
+    except (TypeError, ValueError):
+        raise
+    except Exception as error:
+        raise ValueError(f"{type(error).__name__}: {error}") from error
+    if not isinstance(encoded, str | bytes | bytearray | memoryview):
+        raise TypeError(f"dumps must return bytes or str, got {type(encoded).__name__}")
+    return encoded.encode() if isinstance(encoded, str) else bytes(encoded)
+
+
+def _load_with(loads: Callable[[bytes], T], stored: bytes) -> T:
+    try:
+        return loads(stored)
+    except Exception as error:
+        raise ValueError(f"{type(error).__name__}: {error}") from error
+
+
+def _is_equal(dump: Callable[[T], bytes], one: T, other: T) -> bool:
+    return dump(one) == dump(other) or one == other
 
 
 def _dump_text(value: str) -> bytes:

@@ -11,13 +11,15 @@ import codecs
 import dataclasses
 import itertools
 import json
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from contextlib import suppress
 from datetime import datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import getattr_static
-from typing import Any, Generic
+from typing import Any, Generic, Literal, get_type_hints
 
 from kvclient._calls.formats import Format, T
+from kvclient._calls.unknown_fields import Original, UnknownField, original, unknown_fields
 
 try:
     from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
@@ -31,6 +33,8 @@ except ModuleNotFoundError as error:
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 _SHOWN_FIELDS = 3
+_DEEPEST = 8
+"""The most levels in the path of a field that an error names. A value can contain itself."""
 _BINARY_FIELDS = 'for bytes, set pydantic\'s ser_json_bytes and val_json_bytes both to "base64"'
 
 
@@ -39,11 +43,13 @@ def model_format(model: type[T]) -> Format[T]:
     given: object = model
     if isinstance(given, str) or not isinstance(given, Hashable):
         raise TypeError(f"as_model takes a class, such as a dataclass, got {type(model).__name__}")
-    return _cached_format(given)
+    converter = _converter(given)
+    name = f"a valid {converter.name}"
+    return Format.with_equality(name, converter.dump, converter.load, converter.rewriter)
 
 
 @lru_cache(maxsize=1024)  # Building an adapter takes milliseconds, and views are made per request.
-def _cached_format(model: Any) -> Format[Any]:
+def _converter(model: Any) -> _Converter[Any]:
     name = model.__name__ if isinstance(model, type) else str(model)
     try:
         adapter = TypeAdapter(model)
@@ -55,19 +61,33 @@ def _cached_format(model: Any) -> Format[Any]:
         ) from None
     except PydanticUserError as error:
         raise TypeError(
-            f"as_model cannot convert {name}: make it and the classes of its fields dataclasses "
-            "or pydantic models, or use as_codec"
+            f"as_model cannot convert {name}: {_unsupported_field(model)}make it and the classes "
+            "of its fields dataclasses or pydantic models, or use as_codec"
         ) from error
-    converter = _Converter(adapter, name)
-    return Format.with_equality(f"a valid {name}", converter.dump, converter.load)
+    return _Converter(model, adapter, name)
+
+
+def _unsupported_field(model: Any) -> str:
+    """Name the first field of a dataclass whose type pydantic does not know, if there is one."""
+    with suppress(NameError):
+        for each in dataclasses.fields(model) if dataclasses.is_dataclass(model) else ():
+            try:
+                TypeAdapter(get_type_hints(model, include_extras=True)[each.name])
+            except PydanticUserError:
+                return _field([each.name])
+    return ""
 
 
 @dataclasses.dataclass(frozen=True)
 class _Converter(Generic[T]):
     """Converts the values of one type."""
 
+    model: type[T]
     adapter: TypeAdapter[T]
     name: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _converter, (self.model,)
 
     def load(self, stored: bytes) -> T:
         """Return a stored value, or raise a ValueError that names the fields that do not fit."""
@@ -79,31 +99,116 @@ class _Converter(Generic[T]):
 
     def dump(self, value: T) -> bytes:
         """Return a value as JSON, or raise TypeError or ValueError if it would not be restored."""
+        return self._encode(value)[1]
+
+    def rewriter(self, stored: Sequence[bytes], values: Sequence[T]) -> Callable[[T], bytes]:
+        """Return a `dump` that adds the fields of these stored values which the model lacks."""
+        originals = []
+        for text, value in zip(stored, values, strict=True):
+            # Encoding `value` itself would exhaust a field that is an iterator.
+            plain = self._plain(self.load(text), warnings="none")
+            if plain != (document := json.loads(text)):
+                originals.append(original(value, plain, document))
+        return partial(self._dump_successor, originals)
+
+    def _dump_successor(self, originals: Sequence[Original], value: T) -> bytes:
+        plain, stored = self._encode(value)
+        # A sibling that the merge has chosen goes first, and then the newest.
+        ordered = sorted(originals, key=lambda old: old.value is not value)
+        fields = [each for old in ordered for each in unknown_fields(old, value, plain)]
+        return self._with_fields(value, plain, fields) or stored
+
+    def _with_fields(self, value: T, plain: Any, fields: Sequence[UnknownField]) -> bytes | None:
+        """Add fields to a value's JSON and encode it, or return None if none could be added.
+
+        A name is left out if it would change the value, because an alias or a validator reads it.
+        """
+        added = []
+        for each in fields:
+            if each.name not in each.target:
+                each.target[each.name] = each.content
+                added.append(each)
         try:
-            plain = self.adapter.dump_python(value, mode="json", round_trip=True, warnings="error")
-        except UnicodeDecodeError:
-            raise ValueError(f"a field is not UTF-8 text: {_BINARY_FIELDS}") from None
-        except PydanticSerializationError as error:
-            advice = ""
-            if isinstance(value, dict):
-                advice = "; use as_json() for dicts and for the functions of kvclient.merges"
-            raise TypeError(f"value is not a valid {self.name}{advice}: {error}") from None
-        stored = _ENCODER.encode(plain).encode()
+            return self._checked(value, _text(plain)) if added else None
+        except (TypeError, ValueError):
+            for each in added:
+                del each.target[each.name]
+        names, stored = sorted({each.name for each in added}), None
+        for half in ({*names[::2]}, {*names[1::2]}) if len(names) > 1 else ():
+            some = [each for each in added if each.name in half]
+            stored = self._with_fields(value, plain, some) or stored
+        return stored
+
+    def _encode(self, value: T) -> tuple[Any, bytes]:
+        """Return a value's JSON, both as objects and as text, after checking its round trip."""
+        try:
+            plain = self._plain(value)
+            stored = _text(plain)
+        except ValueError as error:
+            raise _unencodable(value, self.name, self._failing_path(value), error) from None
+        return plain, self._checked(value, stored)
+
+    def _plain(
+        self, value: T, include: Any = None, warnings: Literal["none", "error"] = "error"
+    ) -> Any:
+        return self.adapter.dump_python(
+            value, mode="json", round_trip=True, include=include, warnings=warnings
+        )
+
+    def _checked(self, value: T, stored: bytes) -> bytes:
         _require_restored(value, self.load(stored))
         return stored
+
+    def _failing_path(self, value: T) -> list[object]:
+        """Return the path of a field that cannot be encoded, by encoding halves of each level."""
+        path: list[object] = []
+        part: Any = value
+        while (parts := _parts(part)) and len(path) < _DEEPEST and not self._fails(value, path, []):
+            names = [*parts]
+            while middle := len(names) // 2:
+                is_first = self._fails(value, path, names[:middle])
+                names = names[:middle] if is_first else names[middle:]
+            path += names
+            part = parts[names[0]]
+        return path
+
+    def _fails(self, value: T, path: Sequence[object], names: Sequence[object]) -> bool:
+        include: Any = {*names}
+        for name in reversed(path):
+            include = {name: include}
+        try:
+            _text(self._plain(value, include))
+        except ValueError:
+            return True
+        return False
+
+
+def _text(plain: Any) -> bytes:
+    return _ENCODER.encode(plain).encode()
+
+
+def _unencodable(value: object, name: str, path: Sequence[object], error: ValueError) -> Exception:
+    if isinstance(error, UnicodeDecodeError):
+        return ValueError(f"{_field(path)}it is not UTF-8 text: {_BINARY_FIELDS}")
+    if not isinstance(error, PydanticSerializationError):
+        return ValueError(f"{_field(path)}{error}")
+    advice = ""
+    if isinstance(value, dict):
+        advice = "; use as_json() for dicts and for the functions of kvclient.merges"
+    return TypeError(f"value is not a valid {name}{advice}: {_field(path)}{error}")
 
 
 def _require_restored(value: Any, restored: Any, path: tuple[object, ...] = ()) -> None:
     """Raise TypeError or ValueError, with the field's name, if a value has come back changed."""
     parts: Iterable[tuple[object, Any, Any]] = ()
     if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
-        if type(restored) is not type(value):
+        if _class_of(restored) is not _class_of(value):
             raise TypeError(
                 f"{_field(path)}a {type(value).__name__} would be read back as a "
                 f"{type(restored).__name__}: declare its own class, or a union of classes whose "
                 "fields differ, for example by a Literal"
             )
-        ours, theirs = _fields(value), _fields(restored)
+        ours, theirs = _parts(value), _parts(restored)
         parts = ((name, part, theirs.get(name)) for name, part in ours.items())
     elif isinstance(value, dict) and isinstance(restored, dict) and value.keys() == restored.keys():
         parts = ((name, part, restored[name]) for name, part in value.items())
@@ -115,10 +220,23 @@ def _require_restored(value: Any, restored: Any, path: tuple[object, ...] = ()) 
         _require_restored(part, restored_part, (*path, name))
 
 
-def _fields(model: Any) -> dict[str, Any]:
-    if isinstance(model, BaseModel):
-        return dict(model)
-    return {each.name: getattr(model, each.name, None) for each in dataclasses.fields(model)}
+def _parts(value: Any) -> dict[Any, Any]:
+    """Return the fields of a model or the items of a container, but no cached properties."""
+    if isinstance(value, BaseModel):
+        names = type(value).model_fields
+        declared = {name: part for name, part in vars(value).items() if name in names}
+        return declared | (value.model_extra or {})
+    if dataclasses.is_dataclass(value):
+        return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
+    if isinstance(value, dict):
+        return value
+    return dict(enumerate(value)) if _is_sequence(value) else {}
+
+
+def _class_of(value: object) -> object:
+    """Return a value's class, without the parameters of a generic model."""
+    generic = getattr(type(value), "__pydantic_generic_metadata__", {})
+    return generic.get("origin") or type(value)
 
 
 def _is_sequence(value: object) -> bool:

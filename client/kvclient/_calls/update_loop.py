@@ -8,8 +8,8 @@ A plain get returns only one sibling, so `update` then reads again, and merges a
 key has a single value. It stops early if a request fails, or if another client has replaced its
 write and has thereby taken over that work.
 
-If so many clients write at once that the key has no room for another sibling, `update` merges its
-value with those siblings itself, and writes that instead.
+If so many clients write at once that the key has no room for another sibling, `update` pauses,
+merges its value with the siblings itself, and writes that instead.
 
 Invariants:
 
@@ -23,7 +23,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias, TypeVar
+from random import SystemRandom
+from typing import TypeAlias, TypeVar, cast
 
 from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL, ExpiresAt, Lifetime
@@ -46,8 +47,13 @@ from kvproto.expiry import requested_expiry, stored_expiry
 from kvproto.mergeable import MERGE_FIRST, is_mergeable
 from kvproto.visible_siblings import facts_of_message, visible_siblings
 
-Change: TypeAlias = Callable[[bytes | None], Value | None]
-"""Maps the current value (None if absent) to the new value (None to delete the key)."""
+
+class DELETE:
+    """The function of an `update` returns `kvclient.DELETE` itself to delete the key."""
+
+
+Change: TypeAlias = Callable[[bytes | None], Value | type[DELETE] | None]
+"""Maps the current value (None if absent) to the new value. `DELETE` and None delete the key."""
 Merge: TypeAlias = Callable[[Sequence[bytes]], Value]
 """Combines concurrent values, given newest first, into one."""
 ResultT = TypeVar("ResultT")
@@ -56,6 +62,12 @@ Steps: TypeAlias = Generator[Operation, None, ResultT]
 
 _NO_QUORUM = (Unavailable, Timeout, Overloaded, CorruptData)
 """The errors of a read after which a read of fewer replicas, or a write, may still succeed."""
+_BACKOFF_TIMES = 20
+_RANDOM = SystemRandom()  # The application may have seeded the global generator in every worker.
+_FULL = (
+    "keep many items in a hash or a set, such as db.as_json().hash(key), which frees the space of "
+    "removed ones; a value of kvclient.merges keeps every removal until its key is deleted"
+)
 
 
 def put_keeping_ttl(put: Operation) -> Steps[None]:
@@ -96,6 +108,18 @@ def require_merged(read: Operation) -> None:
         live = tuple(value for value in _sibling_values(read) if value is not None)
         if len(live) > 1:
             raise MultipleValues(live, read.seen)
+
+
+def is_crowded_out(write: Operation) -> bool:
+    """Return whether a finished write was refused because its key has too many siblings."""
+    return write.error is not None and MERGE_FIRST in str(write.error)
+
+
+def backoff_s(elapsed_s: float, left_s: float) -> float:
+    """Return a random pause after such a refusal, so that the refused clients do not all merge the
+    same siblings. The more clients compete, the longer the attempt has taken.
+    """
+    return _RANDOM.uniform(0, min(_BACKOFF_TIMES * elapsed_s, max(0, left_s) / 2))
 
 
 def updated(
@@ -157,10 +181,11 @@ class _Update:
         """Write the changed value. Return the value and the write that were acknowledged."""
         write = reported = self._write(value, read)
         yield write
-        while value is not None and write.error is not None and MERGE_FIRST in str(write.error):
+        while value is not None and is_crowded_out(write):
             read = self._read(read.kind, read.quorum)
             yield read
             if read.error is not None:
+                reported = reported if isinstance(reported.error, Uncertain) else read
                 break
             live = [each for each in (value, *_sibling_values(read)) if each is not None]
             value = _stored(self.merge([*dict.fromkeys(live)]))
@@ -218,8 +243,13 @@ def _latest_expiry(read: Operation) -> ExpiresAt | None:
     return ExpiresAt(stored_expiry(max(times))) if times else None
 
 
-def _stored(value: Value | None) -> bytes | None:
-    return None if value is None else validation.value_bytes(value)
+def _stored(value: Value | type[DELETE] | None) -> bytes | None:
+    if value is None or value is DELETE:
+        return None
+    try:
+        return validation.value_bytes(cast("Value", value))
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{error}: {_FULL}") from None
 
 
 def _has_sibling(read: Operation, write_id: bytes) -> bool:

@@ -1,18 +1,28 @@
-"""Concurrent `update` calls on one shopping cart, against real nodes."""
+"""`update`, alone and with concurrent calls on its key, against real nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
 import kvclient
+from kvclient._api import async_update_queue
+from kvclient.merges import add_members, members_of, merge_sets
 from tests.support.processes.nodes import Nodes
 
 pytestmark = pytest.mark.slow
+
+
+@dataclass
+class User:
+    name: str
 
 
 def merged(carts: Sequence[bytes]) -> bytes:
@@ -43,3 +53,62 @@ def test_concurrent_updates_with_a_merge_function_lose_no_item(trio: Nodes) -> N
         assert len(json.loads(cart)) == 60
         assert db.update("cart", lambda _: None, merge=merged) is None
         assert db.get("cart") is None
+
+
+def test_simultaneous_updates_of_one_client_need_no_more_requests_than_a_loop(trio, monkeypatch):
+    monkeypatch.setattr(async_update_queue, "STALL_S", 60)
+
+    async def add_together():
+        async with kvclient.AsyncClient(trio.seeds, timeout=60) as db:
+            add = partial(db.as_json().update, "crowd", merge=merge_sets)
+            results = await asyncio.gather(*(add(add_members(f"m{at}")) for at in range(200)))
+            assert len(members_of(results[-1])) == 200
+            assert db.metrics.operations < 4 * 200
+
+    asyncio.run(add_together())
+
+
+def test_simultaneous_updates_of_many_threads_all_succeed(trio):
+    with trio.client(timeout=60) as db, ThreadPoolExecutor(200) as pool:
+        add = partial(db.as_json().update, "threads", merge=merge_sets)
+        list(pool.map(add, [add_members(f"m{at}") for at in range(200)]))
+        assert len(members_of(db.as_json().get("threads", merge=merge_sets))) == 200
+
+
+def test_an_update_inside_an_update_of_the_same_key_does_not_wait_for_itself(trio):
+    with trio.client(timeout=60) as db:
+
+        def outer(_):
+            db.update("nested", lambda _: b'["inner"]', merge=merged)
+            return b'["outer"]'
+
+        assert json.loads(db.update("nested", outer, merge=merged)) == ["inner", "outer"]
+
+
+def test_a_function_that_changes_its_argument_and_returns_none_deletes_with_a_warning(trio):
+    with trio.client() as db:
+        users = db.as_json()
+        users["ada"] = {"name": "Ada"}
+        with pytest.warns(RuntimeWarning, match="DELETE") as caught:
+            users.update("ada", lambda user: user.update(city="Rome"), merge=max)
+        assert caught[0].filename == __file__
+        assert "ada" not in db
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("result", [None, kvclient.DELETE])
+def test_a_deliberate_delete_issues_no_warning(trio, result):
+    with trio.client() as db:
+        for view in (db, db.as_text(), db.as_json(), db.as_model(User)):
+            db["bob"] = b'{ "name": "Bob", "age": 7 }'
+            assert view.update("bob", lambda _: result, merge=max) is None
+            assert "bob" not in db
+
+
+def test_an_update_keeps_the_fields_that_its_model_lacks_and_a_put_does_not(trio):
+    with trio.client() as db:
+        db.as_json()["eve"] = {"name": "Eve", "city": "Rome"}
+        user = db.as_model(User).update("eve", lambda _: User("Eva"), merge=max)
+        assert db.as_json()["eve"] == {"name": "Eva", "city": "Rome"}
+        db.as_model(User).put("eve", user)
+        assert db.as_json()["eve"] == {"name": "Eva"}

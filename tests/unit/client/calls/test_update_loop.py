@@ -261,3 +261,18 @@ def test_a_merge_leaves_out_only_a_put_that_lost_to_a_newer_delete(
     read.value = winner
     read.detail = pb.Detail(siblings=[value, pb.Sibling(tombstone=True, timestamp=2)])
     assert merged_value(read, union) == merged
+
+
+def test_an_update_that_cannot_read_the_crowded_key_reports_why_the_read_failed():
+    key, steps = Key(), updated("d", "k", adding("milk"), merge=union)
+    key.finish(next(steps))
+    next(steps).error = InvalidRequest(CROWDED)
+    next(steps).error = Timeout("the deadline passed")
+    with pytest.raises(Timeout):
+        next(steps)
+
+
+def test_the_error_for_a_full_value_recommends_a_hash():
+    steps = updated("d", "k", lambda _: bytes(validation.VALUE_BYTES + 1), merge=union)
+    with pytest.raises(InvalidRequest, match=r"hash\(key\)"):
+        finished(Key(), steps)

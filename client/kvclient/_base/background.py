@@ -10,6 +10,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeAlias, TypeVar
 
 T = TypeVar("T")
@@ -37,6 +38,33 @@ def sleep(seconds: float) -> None:
 async def async_sleep(seconds: float) -> None:
     """Suspend the calling task."""
     await asyncio.sleep(seconds)
+
+
+class Signal:
+    """An event that is set once, and for which one caller waits."""
+
+    def __init__(self) -> None:
+        self._event = threading.Event()
+        self.set = self._event.set
+
+    def wait(self, seconds: float) -> bool:
+        """Return whether the signal has been set within this time."""
+        return self._event.wait(seconds)
+
+
+class AsyncSignal:
+    """The version of `Signal` for tasks."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+        self.set = self._event.set
+
+    async def wait(self, seconds: float) -> bool:
+        """Return whether the signal has been set within this time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._event.wait()
+        return self._event.is_set()
 
 
 class Repeater:

@@ -1,0 +1,53 @@
+"""Lets one client's simultaneous updates of a key run one after the other.
+
+Updates that overlap leave a sibling each, which all of them then read and merge, so their cost
+grows with the square of their number. The queue only saves that work: `update` is correct without
+it. It therefore needs no lock, and an update leaves a queue that has stopped moving, for example
+because nodes are down or because a `change` function is slow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+
+from kvclient._base.background import AsyncSignal
+
+STALL_S = 0.5
+"""An update stops waiting if no update before it has ended for this many seconds."""
+
+
+@dataclass(slots=True)
+class _Queue:
+    """The updates of one key, each of which waits for the end of the previous one."""
+
+    last: AsyncSignal
+    ended: int = 0
+
+
+_queues: dict[Hashable, _Queue] = {}
+
+
+class AsyncUpdateTurn:
+    """An update's place in the queue of `name`, which identifies a connection and a key."""
+
+    def __init__(self, name: Hashable) -> None:
+        self._name, self._end = name, AsyncSignal()
+        self._queue = queue = _queues.setdefault(name, _Queue(self._end))
+        self._previous, queue.last = queue.last, self._end
+
+    async def wait(self, most_s: float) -> None:
+        """Wait until the previous update has ended, the queue stalls, or `most_s` have passed."""
+        ended = None
+        while self._previous is not self._end and most_s > 0 and ended != self._queue.ended:
+            ended = self._queue.ended
+            if await self._previous.wait(min(most_s, STALL_S)):
+                return
+            most_s -= STALL_S
+
+    def close(self) -> None:
+        """Let the next update begin."""
+        self._queue.ended += 1
+        if self._queue.last is self._end:
+            _queues.pop(self._name, None)
+        self._end.set()
