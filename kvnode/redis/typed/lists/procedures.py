@@ -414,6 +414,10 @@ def _delete(home: HomeList, names: list[bytes]) -> Steps[None]:
     try:
         yield from home.key.write(dict.fromkeys(names))
         end = home.memory.end_as_gone
+    except CommandError as error:
+        if error.code != "UNCERTAIN":
+            end = home.memory.end_as_item
+        raise
     finally:
         for name in names:
             end(name)

@@ -679,3 +679,16 @@ def test_the_setting_for_items_in_doubt_reaches_the_command_line_as_a_number():
     limits = Limits(pop_in_doubt="drop")
     assert limits.overrides() == {"pop_in_doubt": 1}
     assert Limits.from_overrides({"pop_in_doubt": 1.0}) == limits
+
+
+@pytest.mark.usefixtures("no_passes")
+async def test_a_refused_trim_leaves_the_list_whole(site, monkeypatch):
+    def refuse(*_):
+        raise CommandError("a replica is down", "TRYAGAIN")
+
+    redis = site.connect()
+    await redis("RPUSH", "k", "a", "b", "c")
+    monkeypatch.setattr(TypedKey, "write", refuse)
+    assert isinstance(await redis("LTRIM", "k", "1", "0"), Error)
+    assert await redis("LLEN", "k") == 3
+    assert await redis("LRANGE", "k", "0", "-1") == [b"a", b"b", b"c"]
