@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvclient._calls.commands import Pipeline, request_of
-from kvclient.errors import WrongType
+from kvclient._calls.commands import NO_COMMANDS, Pipeline, request_of
+from kvclient.errors import Overloaded, Timeout, Unavailable, WrongType
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
@@ -18,13 +18,16 @@ if TYPE_CHECKING:
 async def replacing_value(
     keyspace: str, key: bytes, cluster: ClusterConnection, timeout_s: float
 ) -> bytes | None:
-    """Return the key's new value. If the command fails, the key counts as absent, as it was.
+    """Return the key's new value. Without Redis commands, the key counts as absent, as it was.
 
     Raises:
         WrongType: The key is a typed key now.
+        KVError: The cluster could not run the command in time.
     """
     pipeline = Pipeline(request_of(keyspace, [("GET", key)]), repeat_writes=False)
     (reply,) = await pipeline.run(cluster, timeout_s)
-    if isinstance(reply, WrongType):
+    if isinstance(reply, WrongType | Unavailable | Timeout | Overloaded) and NO_COMMANDS not in str(
+        reply
+    ):
         raise reply
     return reply if isinstance(reply, bytes) else None

@@ -212,7 +212,9 @@ class ReadAhead:
         span.fullness += max(len(page.entries) / _RANGE_ENTRIES, page.ByteSize() / _RANGE_BYTES)
         if span.is_complete:
             width = (span.end - span.first) / max(span.fullness, 1 / _GROWTH)
-            self._width = max(_MIN_WIDTH, min(int(width), _MAX_WIDTH))
+            # Throttled ranges are read one by one, so dividing them only adds round trips.
+            most = _TOKENS if page.throttled else _MAX_WIDTH
+            self._width = max(_MIN_WIDTH, min(int(width), most))
         if span.pages and not page.entries:
             # An empty page takes no place in the buffer, so a sparse range never has to pause.
             last = span.pages[-1]

@@ -120,7 +120,7 @@ def without_latches(session: Session, pause: Steps[None]) -> Steps[None]:
 
 
 def between_commands(session: Session, keys: Iterable[bytes], read: Steps[T]) -> Steps[T]:
-    """Run a scan's read under the keys' latches, or without them if they stay busy."""
+    """Run a scan's read under the keys' latches, or raise CommandError if they stay busy."""
     latches, held = session.host.node.latches, session.latches.names
     names = (token(session.keyspace, key) for key in keys)
     modes = {name: READING for name in names if name not in held}
@@ -128,6 +128,8 @@ def between_commands(session: Session, keys: Iterable[bytes], read: Steps[T]) ->
     try:
         if not hold.is_granted:
             yield LatchWait(hold, NESTED_WAIT_MS if held else session.host.limits.timeout_ms // 2)
+        if not hold.is_granted:
+            raise contended()
         result = yield from read
     except Exception:  # A `finally` would also run when a stopped node's commands are discarded.
         latches.release(hold)
