@@ -31,12 +31,15 @@ DEPENDENCIES = {
 }
 
 
+def build(kind, source, out):
+    code = f"from hatchling import build; print(build.build_{kind}({str(out)!r}))"
+    name = subprocess.check_output([sys.executable, "-c", code], cwd=source, text=True)
+    return out / name.strip()
+
+
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
-    out = tmp_path_factory.mktemp("wheel")
-    build = f"from hatchling.build import build_wheel; print(build_wheel({str(out)!r}))"
-    name = subprocess.check_output([sys.executable, "-c", build], cwd=ROOT / "client", text=True)
-    return out / name.strip()
+    return build("wheel", ROOT / "client", tmp_path_factory.mktemp("wheel"))
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +66,14 @@ def run_python(wheel, tmp_path_factory):
 
 def test_the_client_wheel_is_pure_python_and_has_the_servers_version(wheel):
     assert wheel.name == f"kvclient-{kvnode.__version__}-py3-none-any.whl"
+
+
+def test_the_source_archive_builds_the_same_wheel(wheel, tmp_path):
+    archive = build("sdist", ROOT / "client", tmp_path)
+    subprocess.run(["tar", "-xzf", archive], cwd=tmp_path, check=True)
+    rebuilt = build("wheel", tmp_path / archive.name.removesuffix(".tar.gz"), tmp_path)
+    with zipfile.ZipFile(wheel) as expected, zipfile.ZipFile(rebuilt) as actual:
+        assert sorted(actual.namelist()) == sorted(expected.namelist())
 
 
 def test_the_client_wheel_shares_no_path_with_the_servers_wheel(wheel):
