@@ -35,6 +35,8 @@ from kvproto.tls import AUTHORITY_KEY
 from kvproto.url import VARIABLE, format_url
 
 _WATCH_S = 0.1
+_ORIGINAL_FILE = f"{CONFIG_FILE}.original"
+"""A copy of the file that a cluster was created from. Topology changes do not update it."""
 _MEMORY_BYTES = 1 << 30
 
 
@@ -140,6 +142,8 @@ def _create_cluster(arguments: Arguments) -> LocalCluster:
     if file is not None and settings.certs is not None:
         _link_certificates(file.parent, settings.certs, arguments.data)
     cluster = LocalCluster.create(arguments.data, settings, text=text)
+    if file is not None and not arguments.regions:
+        (cluster.directory / _ORIGINAL_FILE).write_bytes(file.read_bytes())
     if arguments.regions:
         with cluster.lock():
             cluster.links().delay(0)
@@ -228,7 +232,8 @@ def _refuse_contradictions(cluster: LocalCluster, arguments: Arguments) -> None:
         )
     if arguments.config is not None:
         wanted = _loaded(arguments.config, arguments.base_port)
-        if (_in_memory(wanted) if arguments.memory else wanted) != cluster.settings:
+        wanted = _in_memory(wanted) if arguments.memory else wanted
+        if wanted != cluster.settings and not _is_unedited(arguments.config, cluster):
             raise CommandError(
                 f"{where} holds a cluster whose settings differ from {arguments.config}: omit "
                 "--config, or choose another directory with --data"
@@ -243,12 +248,19 @@ def _loaded(file: Path, base_port: int | None) -> ClusterConfig:
     return settings if base_port is None else _moved(settings, base_port)
 
 
+def _is_unedited(file: Path, cluster: LocalCluster) -> bool:
+    """Return whether `file` has the settings of the file that the cluster was created from."""
+    with suppress(config.ConfigError):
+        return config.load(file) == config.load(cluster.directory / _ORIGINAL_FILE)
+    return False
+
+
 def _is_like(file: Path, cluster: LocalCluster) -> bool:
-    """Return whether a cluster has the settings in `file`, apart from the ports."""
+    """Return whether a cluster has or began with the settings in `file`, apart from the ports."""
     first = next(iter(cluster.nodes.values())).port
     with suppress(config.ConfigError):
         filed = (_loaded(file, None), _loaded(file, first))
-        return cluster.settings in (*filed, *map(_in_memory, filed))
+        return cluster.settings in (*filed, *map(_in_memory, filed)) or _is_unedited(file, cluster)
     return False
 
 

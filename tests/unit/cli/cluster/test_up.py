@@ -158,6 +158,22 @@ def test_repeating_up_with_the_same_options_succeeds(
     assert run(*up)[::2] == (0, "")
 
 
+def test_up_accepts_the_unedited_file_of_a_cluster_that_has_changed_since(
+    run: Run, up: tuple[str, ...], data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    text = '[[node]]\nid = "a"\naddress = "127.0.0.1:9"\n'
+    Path("cluster.toml").write_text(text)
+    run(*up)
+    with (data / "cluster.toml").open("a") as current:
+        current.write("[keyspace.restored]\n")
+    assert run(*up)[::2] == (0, "")
+    assert run(*up, "--config", "cluster.toml")[::2] == (0, "")
+    Path("cluster.toml").write_text(f"{text}[keyspace.other]\n")
+    assert "is ignored" in run(*up)[2]
+    assert run(*up, "--config", "cluster.toml")[0] == 1
+
+
 def test_up_warns_if_it_ignores_cluster_toml_in_the_current_directory(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
