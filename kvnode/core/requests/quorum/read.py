@@ -575,7 +575,12 @@ class ReadOp:
     def _fail(self, fx: Effects, code: ErrorCode, why: str, now: Instant) -> None:
         usable, r = self.replies.usable, self.request.r
         if usable < r:
-            why = f"read quorum not met: {usable} of {r} required replicas responded; {why}"
+            # A read fails as soon as r is out of reach, even if a healthy replica has yet to reply.
+            awaited = sum(x in self.owners and x not in self._late for x in self.outstanding())
+            count = f"{usable} of {r} required replicas responded"
+            if code is not ErrorCode.TIMEOUT and usable < usable + awaited < r:
+                count = f"{usable + awaited} of {r} required replicas can respond"
+            why = f"read quorum not met: {count}; {why}"
         if code is ErrorCode.UNAVAILABLE and 0 < self._late_until_us <= now and self.outstanding():
             why = f"{why}; a node is {NOT_RESPONDING}"
         self._fail_with(fx, code, why, now)

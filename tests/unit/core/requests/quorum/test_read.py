@@ -628,7 +628,7 @@ def test_read_with_abstaining_replicas_fails_instead_of_returning_absent() -> No
     assert read.fx.failure.code is ErrorCode.CORRUPT_DATA
     assert read.fx.failure.outcome is Outcome.NONE
     assert read.fx.failure.message == (
-        "read quorum not met: 0 of 2 required replicas responded; the record is "
+        "read quorum not met: 1 of 2 required replicas can respond; the record is "
         "damaged on too many replicas"
     )
 
@@ -730,7 +730,7 @@ def test_replica_that_goes_down_before_being_queried_is_never_queried() -> None:
     read.lose(2)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
     assert read.fx.failure.message == (
-        "read quorum not met: 0 of 2 required replicas responded; the others are "
+        "read quorum not met: 1 of 2 required replicas can respond; the others are "
         "unavailable or catching up"
     )
 
