@@ -76,6 +76,7 @@ while.
 """
 _STATUS_S = 2.0
 _HEARTBEAT_MS = 200
+_NOT_OPEN = "this cluster is not open: use it in a `with` block, or call `open()` first"
 _CATCH_UP_S = 10.0
 _ENDINGS = (SIGKILL, SIGTERM)
 
@@ -349,7 +350,7 @@ class Cluster:
     def directory(self) -> Path:
         """The cluster's directory. Pass it as `--data` to `kvnode status` and other commands."""
         if self._directory is None:
-            raise KitError("this cluster is not open: use `with`")
+            raise KitError(_NOT_OPEN)
         return self._directory
 
     @property
@@ -822,7 +823,7 @@ class Cluster:
     @property
     def _open_routes(self) -> Routes:
         if self._routes is None:
-            raise KitError("this cluster is not open: use `with`")
+            raise KitError(_NOT_OPEN)
         return self._routes
 
     def _limit_s(self, name: str, default_ms: float) -> float:
@@ -835,14 +836,14 @@ class Cluster:
     @property
     def _relay(self) -> Links:
         if self._links is None:
-            raise KitError("this cluster is not open: use `with`")
+            raise KitError(_NOT_OPEN)
         return self._links
 
     def _node(self, name: str) -> NodeProcess:
+        if not self._nodes:
+            raise KitError(_NOT_OPEN)
         if name not in self._nodes:
-            raise KitError(
-                f"unknown node {name!r}; the nodes are: {', '.join(self._nodes) or 'none yet'}"
-            )
+            raise KitError(f"unknown node {name!r}; the nodes are: {', '.join(self._nodes)}")
         return self._nodes[name]
 
     def _require_links(self, verb: str) -> None:

@@ -327,3 +327,9 @@ def test_only_nodes_that_died_by_themselves_cause_warnings_even_after_a_restart(
         log = cluster.log("n1")
     assert [str(each.message)[:12] for each in caught] == ["n1 died (-9)"] * 2
     assert str(caught[1].message).endswith(log[-100:])
+
+
+@pytest.mark.parametrize("call", [Cluster.start, Cluster.client, lambda new: new.kill("n1")])
+def test_a_cluster_that_is_not_open_points_to_open(call) -> None:
+    with pytest.raises(KitError, match=r"open\(\)"):
+        call(Cluster(3))
