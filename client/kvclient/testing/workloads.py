@@ -7,6 +7,7 @@
     mixed      reads, puts and deletes shared and own keys  resembles an application
     cas        calls conditional operations on hot keys     reveals non-linearizable results
     cart       adds items to shared carts, and removes them reveals lost changes of `update`
+    hash-cart  does the same with carts that are hashes     reveals lost and resurrected fields
 
 Invariants:
 - Every value is a token that no other write has.
@@ -65,6 +66,8 @@ thus covers many partitions, and the history of each key stays short enough for 
 CARTS = 20
 OPERATIONS_PER_CARTS = 20_000
 """After this many operations of a run, `cart` goes on with new carts, so that carts stay small."""
+_HASH_CART = "hash-"
+"""The prefix of the carts that are hashes. `update` maintains the others."""
 _TRIES = 10
 
 
@@ -230,12 +233,16 @@ class Worker:
     async def get_cart(self, key: str) -> Op:
         """Read the items of the cart `key`, and return the recorded operation."""
         op = await self._begun("get_cart", key)
+        carts, stored = self._space.as_json(), self._prefix + key
         try:
-            cart = await self._space.as_json().get(self._prefix + key, merge=merge_sets)
+            if key.startswith(_HASH_CART):
+                items = {item async for item in carts.hash(stored)}
+            else:
+                items = members_of(await carts.get(stored, merge=merge_sets))
         except KVError as error:
             self._recorder.failed(op, error)
         else:
-            self._recorder.ok(op, sorted(members_of(cart)))
+            self._recorder.ok(op, sorted(items))
         self._tally.add(op)
         return op
 
@@ -250,16 +257,37 @@ class Worker:
         op = await self._begun("remove_item", key, value=item)
         return await self._updated(op, remove_members(item))
 
+    async def add_field(self, key: str) -> None:
+        """Add a new unique item to the hash `key`."""
+        item = self._new_token()
+        op = await self._begun("add_item", key, value=item)
+        await self._changed_cart(op, self._space.as_json().hash(self._prefix + key).put(item, 1))
+
+    def recently_added(self, key: str) -> list[str]:
+        """Return the items of all workers' latest acknowledged additions to the cart `key`."""
+        ops = self._recorder.history.ops[-10 * CARTS :]
+        return [str(op.value) for op in ops if (op.f, op.key, op.end) == ("add_item", key, "ok")]
+
+    async def remove_field(self, key: str, item: str) -> None:
+        """Remove `item` from the hash `key`."""
+        op = await self._begun("remove_item", key, value=item)
+        await self._changed_cart(op, self._space.as_json().hash(self._prefix + key).discard(item))
+
     async def _updated(self, op: Op, change: Callable[[Any], Any]) -> set[str]:
-        carts, cart = self._space.as_json(), None
+        call = self._space.as_json().update(self._prefix + op.key, change, merge=merge_sets, r=0)
+        return members_of(await self._changed_cart(op, call))
+
+    async def _changed_cart(self, op: Op, call: Awaitable[Any]) -> Any:
+        """Record the outcome of a call. Return its result, or None after a failure."""
+        result = None
         try:
-            cart = await carts.update(self._prefix + op.key, change, merge=merge_sets, r=0)
+            result = await call
         except KVError as error:
             self._recorder.failed(op, error)
         else:
             self._recorder.ok(op)
         self._tally.add(op)
-        return members_of(cart)
+        return result
 
     def _new_token(self) -> str:
         self.count += 1
@@ -430,13 +458,32 @@ async def _write_if_unchanged(worker: Worker, last: Op) -> Op:
     return await write(last.key, "equals", value)
 
 
+def _any_cart(worker: Worker) -> str:
+    return f"cart{worker.chance.randrange(CARTS)}.{worker.recorded // OPERATIONS_PER_CARTS}"
+
+
 async def _step_cart(worker: Worker) -> None:
     """Add an item to a shared cart, and sometimes remove any of its items or read it."""
-    key = f"cart{worker.chance.randrange(CARTS)}.{worker.recorded // OPERATIONS_PER_CARTS}"
+    key = _any_cart(worker)
     items, what = await worker.add_item(key), worker.chance.random()
     if items and what < 0.6:
         await worker.remove_item(key, worker.chance.choice(sorted(items)))
     elif what > 0.9:
+        await worker.get_cart(key)
+
+
+async def _step_hash_cart(worker: Worker) -> None:
+    """Add an item to a shared hash, and sometimes remove any worker's item or read the hash.
+
+    Only acknowledged items are removed. Until then the client may repeat the addition, which counts
+    as a later write.
+    """
+    key = _HASH_CART + _any_cart(worker)
+    await worker.add_field(key)
+    items, what = worker.recently_added(key), worker.chance.random()
+    if items and what < 0.6:
+        await worker.remove_field(key, worker.chance.choice(items))
+    elif what > 0.8:
         await worker.get_cart(key)
 
 
@@ -462,6 +509,7 @@ WORKLOADS: Mapping[str, Workload] = {
         Workload("mixed", _step_mixed),
         Workload("cas", _step_cas),
         Workload("cart", _step_cart),
+        Workload("hash-cart", _step_hash_cart),
     )
 }
 

@@ -138,9 +138,9 @@ def _chaos(parser: Parser) -> None:
 def _load(parser: Parser) -> None:
     parser.add_argument(
         "--workload", type=words("a workload"), default=("mixed",), metavar="NAME,…",
-        help="the client workloads: set, register, context, rewrite, mixed, cart, which checks "
-            "that update loses no change, and cas, which checks that conditional writes are "
-            "linearizable (default: mixed)",
+        help="the client workloads: set, register, context, rewrite, mixed, cart and hash-cart, "
+            "which check that update and hashes lose no change, and cas, which checks that "
+            "conditional writes are linearizable (default: mixed)",
     )  # fmt: skip
     parser.add_argument(
         "--rate", type=integer("a whole number", 1, 100_000), default=500, metavar="N",

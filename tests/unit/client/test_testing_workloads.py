@@ -34,6 +34,26 @@ pytestmark = pytest.mark.slow
 FAILURES = (errors.Unavailable("no"), errors.Uncertain("late"), errors.Timeout("late"))
 
 
+class Hash:
+    """A hash in a `Store`."""
+
+    def __init__(self, store, key):
+        self.failing, self.fields = store.failing, store.values.setdefault(key, {})
+
+    async def put(self, field, value):
+        self.failing()
+        self.fields[field] = value
+
+    async def discard(self, field):
+        self.failing()
+        self.fields.pop(field, None)
+
+    async def __aiter__(self):
+        self.failing()
+        for field in self.fields:
+            yield field
+
+
 class Store:
     """An unreplicated store in which every tenth operation fails without effect."""
 
@@ -68,6 +88,9 @@ class Store:
 
     def as_json(self):
         return self
+
+    def hash(self, key):
+        return Hash(self, key)
 
     async def get(self, key, *, merge):
         self.failing()
