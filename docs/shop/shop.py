@@ -12,7 +12,6 @@ from uuid import UUID
 from fastapi import Cookie, Depends, FastAPI, HTTPException, Response
 
 import kvclient
-from kvclient.merges import fields_of, merge_maps, remove_fields, set_fields
 
 HOUR = timedelta(hours=1)
 
@@ -68,14 +67,14 @@ Customer = Annotated[str, Depends(logged_in)]
 @app.get("/cart")
 async def read_cart(customer: Customer) -> dict[str, int]:
     """Return the items in the cart, with the changes of all browser tabs."""
-    return fields_of(await carts.get(f"cart:{customer}", merge=merge_maps))
+    return {item: count async for item, count in carts.hash(f"cart:{customer}").items()}
 
 
 @app.put("/cart/{item}")
 async def change_cart(customer: Customer, item: str, count: int) -> None:
     """Set the count of one item, or remove the item."""
-    change = set_fields({item: count}) if count > 0 else remove_fields(item)
-    await carts.update(f"cart:{customer}", change, merge=merge_maps, r=0)
+    cart = carts.hash(f"cart:{customer}")
+    await (cart.put(item, count) if count > 0 else cart.discard(item))
 
 
 async def price_of(item: str) -> Decimal:
@@ -97,7 +96,7 @@ async def check_out(customer: Customer, order_id: UUID, postcode: str) -> Order:
         raise HTTPException(409, "the cart is empty")
     for index in (f"customer:{customer}", f"postcode:{order.postcode}"):
         await indexes.collection(index).put(f"{order.placed:%Y%m%d%H%M%S%f}:{order_id}", key)
-    await carts.update(f"cart:{customer}", remove_fields(*order.items), merge=merge_maps)
+    await carts.hash(f"cart:{customer}").discard(*order.items)
     return order
 
 
