@@ -46,6 +46,7 @@ SAFE = {
     "remove the others with `kvnode remove ID --lost`": "refused if other nodes lack its data",
     "cannot be dropped; delete its keys instead": "the user asked to drop these keys",
     "remove its rights instead": "the user asked to remove the administrator",
+    "or kvclient.DELETE to delete the key": "it first says how to keep the value",
     "Move a node's data to other nodes and remove it": "what the command does",
     "Kill nodes and delete their data": "what the command does, and only in a local cluster",
     "name the members that are permanently lost": "one that answers is refused",
