@@ -256,8 +256,10 @@ its quorum. It waits for at most half of its timeout.
 """
 
 SERVED_US = 1_000_000
-"""A node counts as idle this many microseconds after its last client request. Background work is
-then no longer throttled.
+"""A node counts as idle this many microseconds after its last client request."""
+RESERVED_US = 15_000
+"""Each request of a client throttles bulk work for this many microseconds, so about 70 requests a
+second throttle it all the time. This far exceeds a request's cost, because the aim is its latency.
 """
 
 SERVICE_DELAY_US = 8_000

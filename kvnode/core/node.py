@@ -23,6 +23,7 @@ from typing import TypeVar, assert_never
 
 from kvnode.core.base.batch import WriteBatch
 from kvnode.core.base.local_store import LocalStore, ScanFunction
+from kvnode.core.base.pacing import ClientLoad
 from kvnode.core.base.request_ids import CLIENT_SCAN_TAG, TAG_MASK
 from kvnode.core.constants import SERVED_US, SERVICE_DELAY_US
 from kvnode.core.jobs.background import Background
@@ -94,7 +95,7 @@ from kvnode.core.requests.feed.local_requests import LocalRequests
 from kvnode.core.requests.hint_relay import HintRelay
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.requests.quorum.operations import INTERNAL_MARK, OPERATION_ID_MAX
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.requests.scan.coordinator import ScanCoordinator
 from kvnode.core.requests.scan.slices import SliceReader
@@ -224,8 +225,7 @@ class Node:
         events.
         """
         self._now, self._wall_ms, self._out = Instant(0), 0, Outbox()
-        self._served_at = Instant(-SERVED_US)
-        """When a client's request last arrived, directly or through another node."""
+        self._clients = ClientLoad()
         self._pages_due_at: Instant | None = None
         """When the scan coordinator must run next, or None if no client's scan is in progress."""
         self._conflict_changes = 0
@@ -250,7 +250,12 @@ class Node:
 
     def is_serving(self, now: Instant) -> bool:
         """Return whether the node is serving clients, as a coordinator or as a replica."""
-        return now < self._served_at + SERVED_US or self.coordinator.in_flight > 0
+        return now < self._clients.served_at + SERVED_US or self.coordinator.in_flight > 0
+
+    def is_reserved(self, now: Instant) -> bool:
+        """Return whether bulk work must yield to clients (kvnode.core.base.pacing)."""
+        is_awaited = self.coordinator.in_flight > len(self.coordinator.internal.callbacks)
+        return is_awaited or now < self._clients.reserved_until
 
     def time_for_clients(self, now: Instant, wall_ms: int) -> int:
         """Return the hybrid clock time that a client may adopt, or 0 while this node's clock seems
@@ -379,7 +384,7 @@ class Node:
         while True:
             self.coordinator.end()
             if self._pages_due_at is not None:
-                self.pages.end(is_busy=self.is_serving(now))
+                self.pages.end(is_busy=self.is_reserved(now))
                 self._pages_due_at = self.pages.next_wake()
             if self.feed.due_at is not None:
                 self.feed.run(self._out, now, self._wall_ms if self._is_time_sure() else 0)
@@ -393,7 +398,7 @@ class Node:
     # ---- client operations, and reads and writes between replicas ------------------------
 
     def _begin_pages(self) -> None:
-        self.pages.begin(self._out, self._now, self._wall_ms, is_busy=self.is_serving(self._now))
+        self.pages.begin(self._out, self._now, self._wall_ms, is_busy=self.is_reserved(self._now))
         self._pages_due_at = self._now
 
     def _on_page_request(self, event: ClientLists | ClientChanges | ChangesAbandoned) -> None:
@@ -410,7 +415,7 @@ class Node:
 
     def _on_client_ops(self, event: ClientOps) -> None:
         coordinator = self.coordinator
-        self._served_at = self._now
+        self._clients.add(self._now, len(event.digests) + len(event.puts) + len(event.gets))
         if event.digests:
             coordinator.direct.on_digests(event.session, event.digests)
         if event.puts:
@@ -422,8 +427,8 @@ class Node:
         replica, sender = self.replica, event.sender
         for requests in (event.writes, event.reads):
             for request in requests:
-                if request.id <= OPERATION_ID_MAX:
-                    self._served_at = now
+                if request.id < INTERNAL_MARK:
+                    self._clients.add(now, len(requests))
                     break
         if replica.narrow:
             event = reject_misrouted(replica, event, out)
@@ -441,7 +446,7 @@ class Node:
             elif not self._serve_job(self._serve_read, sender, read, out, now):
                 out.send(sender, ReplicaReadReply(read.id, Status.REFUSED_LOAD, _NOTHING, False))
         if event.forwards:
-            self._served_at = now
+            self._clients.add(now, len(event.forwards))
             self.coordinator.on_writes(-sender, event.forwards)
 
     def _serve_job(
@@ -561,7 +566,7 @@ class Node:
 
     def _tick(self) -> Tick:
         is_sure = self._is_time_sure()
-        is_busy, has_space = self.is_serving(self._now), self.replica.has_reserve
+        is_busy, has_space = self.is_reserved(self._now), self.replica.has_reserve
         is_steady = not is_sure and self.skews.is_steady_in_split()
         return Tick(self._now, self._wall_ms, self._out, is_busy, is_sure, has_space, is_steady)
 

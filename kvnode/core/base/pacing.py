@@ -1,14 +1,41 @@
-"""Throttles background work: after each step it pauses for a multiple of the step's duration.
+"""Shares a node's time between clients and bulk work, such as scans, hints and streaming.
+
+Each request of a client reserves some time (`ClientLoad`). Outside the reserved time, bulk work
+runs at full speed. Within it, bulk work pauses after each step for a multiple of its duration.
 
 A step takes longer when any part of it is busy, whether that is this node, its disk, a peer or a
-shared machine. The throttle therefore adapts without knowing the bottleneck. With the default
-settings, background work takes at most a quarter of the time, and no pause exceeds a second.
+shared machine. The throttle therefore adapts without knowing the bottleneck. Background work takes
+at most a quarter of the reserved time, and no pause exceeds a second.
 """
 
 from __future__ import annotations
 
 from kvnode.core.base.instants import Instant
-from kvnode.core.constants import PAGE_REST_TIMES, PAGE_REST_US, REST_TIMES, REST_US_MAX
+from kvnode.core.constants import (
+    PAGE_REST_TIMES,
+    PAGE_REST_US,
+    RESERVED_US,
+    REST_TIMES,
+    REST_US_MAX,
+    SERVED_US,
+)
+
+
+class ClientLoad:
+    """The time that clients' requests have reserved on this node.
+
+    Reservations add up, so the reserved share of the time is proportional to the request rate.
+    """
+
+    __slots__ = ("reserved_until", "served_at")
+
+    def __init__(self) -> None:
+        self.served_at = self.reserved_until = -SERVED_US
+
+    def add(self, now: Instant, requests: int) -> None:
+        """Record requests that have arrived from clients, directly or through another node."""
+        until = max(now, self.reserved_until) + requests * RESERVED_US
+        self.served_at, self.reserved_until = now, min(until, now + SERVED_US)
 
 
 def rests_until(

@@ -12,6 +12,7 @@ from functools import partial
 from kvnode.core.jobs.antientropy.exchange import SharedRanges
 from kvnode.core.jobs.antientropy.responder import ExchangeResponder, Holdings, PeerClocks
 from kvnode.core.jobs.antientropy.schedule import ExchangeSchedule
+from kvnode.core.jobs.antientropy.streamed_batch import store_batch
 from kvnode.core.jobs.antientropy.tree_rebuild import TreeRebuilder
 from kvnode.core.jobs.conflicts.log_handoff import LogHandoff
 from kvnode.core.jobs.conflicts.pruning import Pruner
@@ -38,7 +39,6 @@ from kvnode.core.messages.events import NodeNumber
 from kvnode.core.replica.fallback import Fallback
 from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.replica import Replica
-from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.requests.latches.requester import Latches
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
@@ -117,7 +117,7 @@ class Background:
             runner, holdings, limits,
             on_peer_floors=self._on_peer_clocks, changed_after=self._epochs.changed_after,
             hints_for=hints.pending_for, has_hints=self._has_hints,
-            store=partial(store_streamed, replica), give_up=self._give_up,
+            store=partial(store_batch, replica, runner.store), give_up=self._give_up,
         )  # fmt: skip
         self.reaper = Reaper(runner, replica, holdings, limits, has_hints=self._has_hints)
         self.pruner = Pruner(runner, replica, limits)

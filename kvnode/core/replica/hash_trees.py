@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import struct
 from array import array
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 from kvnode.core.base.batch import Family, WriteBatch
@@ -193,6 +194,22 @@ class HashTrees:
         None or b"" means that the record is absent. The update computes at most two hashes.
         """
         self.change(key, fingerprint(key, old) if old else 0, fingerprint(key, new) if new else 0)
+
+    def note_new(self, records: Mapping[StorageKey, bytes]) -> None:
+        """Do as `note` for records of keys that were absent, with one change for each leaf."""
+        if self._unknown or self.sums.are_any:  # These follow individual keys.
+            for key, data in records.items():
+                self.note(key, None, data)
+            return
+        xors: dict[tuple[int, int], int] = defaultdict(int)
+        for key, data in records.items():
+            xors[_TOKEN(key)[0] >> self._shift, self.n_of(key)] ^= fingerprint(key, data)
+        for (place, n), xor in xors.items():
+            partition, leaf = place >> LEAF_BITS, place & (LEAVES - 1)
+            self._add(partition << _N_BITS | n, leaf, xor, self._number + 1)
+            self._changes.append(_ENTRY.pack(partition, n, leaf, xor))
+        if records:
+            self.census.change(len(records))
 
     def change(self, key: StorageKey, before: int, after: int) -> None:
         """Update the trees after a record's hash has changed from `before` to `after`.

@@ -1,9 +1,9 @@
 """This node's records, as read and changed during one iteration of the main loop (a *turn*).
 
 A turn starts with the records that the runtime has fetched for it. Every change goes through
-`commit`. Later reads in the same turn see the change, and the turn's write batch receives the
-record together with the matching updates of the hash trees, the tombstone index and the index of
-unresolved (open) conflicts. A record that is written but not yet synced to disk is *dirty*.
+`commit` or `commit_copies`. Later reads in the same turn see the change, and the turn's write batch
+receives the record with the matching updates of the hash trees, the tombstone index and the index
+of unresolved (open) conflicts. A record that is written but not yet synced to disk is *dirty*.
 
 Invariants:
 - A record that cannot be read, or fails its checksums, is never treated as absent. It is reported
@@ -301,6 +301,12 @@ class RecordStore:
         """
         return key in self._records or key in self._unreadable
 
+    def note_absent(self, keys: Iterable[StorageKey]) -> None:
+        """Treat keys as fetched, because scans in this turn have found no record and no trace."""
+        absent = dict.fromkeys(keys)
+        self._records.update(absent)
+        self._reaped.update(absent)
+
     def has_fetched_reaped(self, key: StorageKey) -> bool:
         """Return whether the runtime has looked up the key in the index of purged tombstones.
 
@@ -323,13 +329,11 @@ class RecordStore:
             return True
         return False
 
-    def is_new(self, key: StorageKey, dot: Dot) -> bool:
-        """Return whether this node has no record or purged tombstone for the key, and has never
-        seen the version with this id (dot).
-        """
-        if key in self._unreadable or self._records[key] or self.reaped(key):
-            return False
-        return not self.node_clock.has_seen(self.trees.partition_of(key), dot)
+    def absent(self, keys: Iterable[StorageKey]) -> list[StorageKey]:
+        """Return the fetched keys of existing keyspaces that have neither a record nor a trace."""
+        unreadable, records, reaped = self._unreadable, self._records, self._reaped
+        found = [key for key in keys if not (key in unreadable or records[key] or reaped.get(key))]
+        return [key for key in found if not self.is_dropped(key)] if self._dropped else found
 
     def peek(self, key: StorageKey) -> Record:
         """Return the key's record, which is empty if the key is absent.
@@ -446,7 +450,6 @@ class RecordStore:
         is_open: bool = False,
         fingerprints: tuple[int, int] | None = None,
         is_permanent: bool = False,
-        is_copy: bool = False,
     ) -> None:
         """Store or remove a fetched key's record, and update the hash trees, the tombstone index,
         the journal, the live bytes and the index of unresolved conflicts.
@@ -459,7 +462,6 @@ class RecordStore:
             fingerprints: The hashes of the old and the new record for the hash trees, if known.
             is_permanent: True if the caller knows that neither record is a tombstone or has an
                 expiry. The tombstone index then needs no update.
-            is_copy: Whether the record was streamed from another replica, and is new to this node.
         """
         if self._dropped and self.is_dropped(key):
             # The record is not stored, but the acknowledgement must still wait until the node clock
@@ -481,8 +483,6 @@ class RecordStore:
         if self.journal.keyspaces:
             if is_permanent and fingerprints:
                 self.journal.add(key, fingerprints[1])
-            elif new and is_copy:
-                self.journal.on_copied(key, new)
             elif new:
                 self.journal.on_stored(key, old, new, self.wall_ms, is_open=is_open)
             elif old:
@@ -495,6 +495,30 @@ class RecordStore:
             self.conflicts.note_open(is_open - was_open, key)
         if not self._periodic or keyspace_of(key) not in self._periodic:
             self._unsynced.add(key, self.turn)
+
+    def commit_copies(
+        self, copies: Mapping[StorageKey, Encoded], impermanent: Iterable[StorageKey]
+    ) -> None:
+        """Do as `commit` for streamed single-version records, whose keys must be `absent`.
+
+        `impermanent` has the keys of the tombstones, the expiring values and the typed values.
+        """
+        self._records.update(copies)
+        self.batch.changes += [(_RECORDS, key, data) for key, data in copies.items()]
+        for observer in self.observers:
+            for key in [key for key in copies if key.find(observer.key_mark) >= 0]:
+                observer.on_commit(key, None, copies[key])
+        self.trees.note_new(copies)
+        for key in impermanent:
+            self.tombstones.note(key, None, copies[key], self.batch)
+        for key, data in copies.items():
+            if self.journal.keyspaces:
+                self.journal.on_copied(key, data)
+            if self.live_bytes.keyspaces and (count := self.live_bytes.of(key)):
+                count.on_commit(key, None, data)
+                self.live_bytes.is_changed = True
+            if not self._periodic or keyspace_of(key) not in self._periodic:
+                self._unsynced.add(key, self.turn)
 
     def journal_unchanged(self, key: StorageKey, record: Record) -> None:
         """Journal a client's write that this node acknowledges although it already has `record`.

@@ -9,33 +9,59 @@ is not stored.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import Instant, ReplicaWrite, Status, WriteKind
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.dvvset import Version
+from kvnode.core.versions.dvvset import Dot
+from kvnode.core.versions.layout import HEAD, LAST, TOMBSTONE, VOTE
 from kvnode.core.versions.paxos_note import is_proposal
-from kvnode.core.versions.record import DamagedRecord, Encoded
+from kvnode.core.versions.record import DamagedRecord, Encoded, verify
+
+Records = Mapping[StorageKey, Encoded]
 
 
-def store_streamed(replica: Replica, key: StorageKey, record: Encoded) -> bool:
-    """Store a record that another replica has streamed here. Return False if the disk is full."""
-    version = _only_version(replica, key, record)
-    if version is None or is_proposal(version.extension) or not replica.is_new(key, version.dot):
-        merge = ReplicaWrite(0, key, record, Instant(0), WriteKind.REPAIR, 0)
-        return replica.on_write(merge, Instant(0)).status is not Status.REFUSED_FULL
-    if replica.repair_refusal(is_delete=version.is_tombstone) is not None:
-        return False
-    replica.commit(key, record, is_copy=True)
-    replica.clock.observe(version.timestamp, replica.wall_ms)
+def store_streamed(replica: Replica, records: Records) -> bool:
+    """Store streamed records whose keys this turn has read. Return False if the disk is full."""
+    has_space = replica.repair_refusal(is_delete=False) is None
+    copied = _copy_new(replica, records) if has_space and records else {}
+    for key in [key for key in records if key not in copied]:
+        merge = ReplicaWrite(0, key, records[key], Instant(0), WriteKind.REPAIR, 0)
+        if replica.on_write(merge, Instant(0)).status is Status.REFUSED_FULL:
+            return False
     return True
 
 
-def _only_version(replica: Replica, key: StorageKey, data: Encoded) -> Version | None:
-    """Return the record's only version, or None if the record is damaged, has siblings, or has a
-    context that is not a pure version vector.
-    """
-    try:
-        record = replica.decoded(key, data)
-    except DamagedRecord:
-        return None
-    return record.versions[0] if len(record.versions) == 1 and not record.context.dots else None
+def _copy_new(replica: Replica, records: Records) -> Records:
+    """Store and return the records that need no merge. None of them is decoded."""
+    partition = replica.trees.partition_of(min(records))
+    if partition != replica.trees.partition_of(max(records)):
+        return {}
+    precomputed, clock, has_seen = replica.precomputed, replica.clock, replica.node_clock.has_seen
+    copies, impermanent = {}, []
+    for key in replica.absent(records):
+        data = records[key]
+        try:
+            precomputed.call(verify, key, data) if precomputed.done else verify(key, data)
+        except DamagedRecord:
+            continue
+        _, versions, entries, dots = HEAD.unpack_from(data)
+        if versions != 1 or dots:
+            continue
+        at = HEAD.size + 16 * entries
+        actor, counter, stamp, _, expiry, _, flags, tag, extra, _, _, votes = LAST.unpack_from(
+            data, at
+        )
+        at += LAST.size + VOTE.size * votes
+        if (extra and is_proposal(data[at : at + extra])) or has_seen(
+            partition, Dot(actor, counter)
+        ):
+            continue
+        copies[key] = data
+        if expiry or tag or flags & TOMBSTONE:
+            impermanent.append(key)
+        if stamp > clock.last:
+            clock.observe(stamp, replica.wall_ms)
+    replica.commit_copies(copies, impermanent)
+    return copies

@@ -26,7 +26,7 @@ class Tick(NamedTuple):
     wall_ms: int
     out: Outbox
     is_busy: bool = False
-    """Whether the node is serving clients, in which case background jobs throttle themselves."""
+    """Whether clients have reserved this time, so that background jobs throttle themselves."""
     is_time_sure: bool = True
     """Whether a majority of the members confirm this node's wall clock. Irreversible work that
     depends on the time of day, such as purging tombstones, runs only while this is True. A majority
@@ -66,7 +66,7 @@ class Fetch(NamedTuple):
     with_traces: bool = False
     """Whether to read the keys' traces too (kvnode.core.replica.tombstones)."""
     incoming: Sequence[bytes] = ()
-    """The records that will be merged into the keys, so that large ones are decoded in advance."""
+    """The records that will be merged into the keys, so that large ones are checked in advance."""
 
 
 class Sleep(NamedTuple):

@@ -16,7 +16,6 @@ from kvnode.core.messages.events import ClientOps, Event, PeerRequests, Resume
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.record import (
     DamagedRecord,
-    decode,
     verified_digest,
     verify,
     visible_value,
@@ -63,7 +62,7 @@ def _precompute_streamed(replica: Replica, event: Resume, key: StorageKey, least
     at = bisect_left(event.keys, key)
     if at < len(event.keys) and event.keys[at] == key and len(event.incoming[at]) >= least:
         with suppress(DamagedRecord):
-            replica.precomputed.work(decode, key, event.incoming[at])
+            replica.precomputed.work(verify, key, event.incoming[at])
 
 
 def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: bytes) -> None:

@@ -228,11 +228,11 @@ def decode_exchange_responses(
     ]
     responses += [ContactReport(x.id, x.hints, _bounded(x.healthy)) for x in columns.contacts]
     for keys in columns.keys:
-        _rows(keys.key, keys.record or keys.hash)
-        if not all(map(is_storage_key, keys.key)):
-            raise BadExchange("a key is not in the storage key format")
         listed, hashes = tuple(map(StorageKey, keys.key)), tuple(keys.hash)
         copies = tuple(map(Encoded, keys.record)), keys.serves
+        _rows(listed, copies[0] or hashes)
+        if not all(map(is_storage_key, listed)):
+            raise BadExchange("a key is not in the storage key format")
         fields = keys.id, keys.known, listed, hashes, keys.last, keys.covered
         responses.append(KeysResponse(*fields, *copies))
     try:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.base.batch import Family
+from kvnode.core.base.pacing import ClientLoad
 from kvnode.core.constants import SERVED_US
 from kvnode.core.keys import partition_of_key
 from kvnode.core.messages.background import (
@@ -410,6 +411,17 @@ def test_node_counts_as_serving_for_one_second_after_a_client_request(event: Eve
     host.turn(event)
     assert host.node.is_serving(Instant(NOW + SERVED_US - 1))
     assert host.node.coordinator.in_flight > 0 or not host.node.is_serving(Instant(NOW + SERVED_US))
+
+
+@pytest.mark.parametrize(("per_s", "share"), [(1, 0.015), (10, 0.15), (50, 0.75), (100, 1)])
+def test_clients_reserve_time_in_proportion_to_their_rate(per_s, share) -> None:
+    load, reserved_ms = ClientLoad(), 0
+    for ms in range(10_000):
+        if ms % (1_000 // per_s) == 0:
+            load.add(Instant(1_000 * ms), 1)
+        reserved_ms += 1_000 * ms < load.reserved_until
+    assert reserved_ms / 10_000 == share
+    assert load.reserved_until <= load.served_at + SERVED_US
 
 
 def test_background_traffic_does_not_count_as_serving() -> None:

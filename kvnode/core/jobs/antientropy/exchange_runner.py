@@ -48,7 +48,7 @@ from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.runner import Runner, TaskGroup
-from kvnode.core.tasks.steps import Ask, Fetch, Sleep, Steps, Together, Until, Wait
+from kvnode.core.tasks.steps import Ask, Sleep, Steps, Together, Until, Wait
 
 ANSWER_US = 5_000_000
 """How long an anti-entropy request waits for the peer's response, in microseconds."""
@@ -351,13 +351,9 @@ class ExchangeRunner:
         # The next batch of records is requested only once the previous batch is durable.
         request = KeysRequest(0, *wanted, wants_records=True)
         batch: KeysResponse = yield from self._ask(run.begun.peer, request, durable=True)
-        keys, records = batch.keys[: len(batch.records)], batch.records
-        while keys:
-            count = yield Fetch(keys, with_traces=True, incoming=records)
-            self._require_valid(run.begun)
-            if not self._copies.store(keys[:count], records[:count]):
-                raise _Aborted
-            keys, records = keys[count:], records[count:]
+        keys, check = batch.keys[: len(batch.records)], partial(self._require_valid, run.begun)
+        if keys and not (yield from self._copies.store(keys, batch.records, check)):
+            raise _Aborted
         run.tally.copied += len(batch.records)
         free_at = self._copies.on_stored(batch, self._now)
         if batch.is_last or len(batch.records) < len(batch.keys):

@@ -16,6 +16,7 @@ from kvnode.core.constants import SERVED_US
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages.background import KeysResponse
 from kvnode.core.messages.events import Instant, NodeNumber
+from kvnode.core.tasks.steps import Steps
 from kvnode.core.versions.record import Encoded
 
 SLICE = 512
@@ -35,8 +36,8 @@ SOURCE_US = 5_000_000
 streams from other owners.
 """
 
-Store = Callable[[StorageKey, Encoded], bool]
-"""A callback that stores one record streamed from a peer, and returns False if the disk is full."""
+Store = Callable[[Sequence[StorageKey], Sequence[Encoded], Callable[[], None]], Steps[bool]]
+"""Stores a batch, as kvnode.core.jobs.antientropy.streamed_batch.store_batch does."""
 
 
 class StreamSources:
@@ -92,11 +93,11 @@ class StreamSources:
 class StreamReceiver:
     """Stores streamed records and limits the rate at which they are requested."""
 
-    __slots__ = ("_per_s", "_record_bytes", "_store", "free_at", "records", "yields_until")
+    __slots__ = ("_per_s", "_record_bytes", "free_at", "records", "store", "yields_until")
 
     def __init__(self, per_s: int, store: Store) -> None:
         """Limit streaming to `per_s` bytes a second."""
-        self._store = store
+        self.store = store
         self._per_s = per_s
         self.free_at = Instant(0)
         """When the rate limit allows the next batch."""
@@ -105,7 +106,7 @@ class StreamReceiver:
         estimate.
         """
         self.yields_until = Instant(0)
-        """Until this instant, streaming is throttled because the sender is serving clients."""
+        """Until this instant, streaming is throttled for the clients of the last sender."""
         self.records = 0
         """The number of records that peers have streamed to this node since the process started."""
 
@@ -114,14 +115,9 @@ class StreamReceiver:
         fitting = max(1, SLICE_BUSY_BYTES // self._record_bytes)
         return min(SLICE, SLICE_BUSY, fitting) if is_busy else SLICE
 
-    def store(self, keys: Sequence[StorageKey], records: Sequence[Encoded]) -> bool:
-        """Store records whose keys this turn has read. Return False if the disk is full."""
-        return all(map(self._store, keys, records))
-
     def on_stored(self, slice_: KeysResponse, now: Instant) -> Instant:
         """Count a batch that has been stored, and return when the next may be requested."""
-        if slice_.is_busy:
-            self.yields_until = Instant(now + SERVED_US)
+        self.yields_until = Instant(now + SERVED_US if slice_.is_busy else 0)
         self.records += len(slice_.records)
         size = sum(map(len, slice_.records))
         if size:

@@ -320,8 +320,9 @@ class Coordinator:
         elif is_calm and not strict and then is None and may_be_optimistic(request):
             self._start_optimistic(OptimisticRead, origin, request, owners, reachable)
         else:
+            op_id = ops.take_id(is_internal=origin == INTERNAL)
             op = (StrictRead if strict else ReadOp)(
-                ops.take_id(), request, origin=origin, owners=owners, reachable=reachable,
+                op_id, request, origin=origin, owners=owners, reachable=reachable,
                 started_us=ops.now, limits=self._limits, own=self._replica.number, epoch=ops.epoch,
                 holders=(*holders, *remote),
             )  # fmt: skip
@@ -340,7 +341,11 @@ class Coordinator:
         owners: Sequence[NodeNumber],
         reachable: list[NodeNumber],
     ) -> _Optimistic:
-        ops, now, op_id = self._ops, self._ops.now, self._ops.take_id()
+        ops, now, op_id = (
+            self._ops,
+            self._ops.now,
+            self._ops.take_id(is_internal=origin == INTERNAL),
+        )
         delay_us = self._hedging.hedge_delay_us(owners)
         if self._replica.round_trips_us:
             delay_us += ops.round_trip_us(owners)

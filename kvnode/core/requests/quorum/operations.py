@@ -47,6 +47,8 @@ InFlight = OptimisticRead | ReadOp | WriteOp | ForwardOp
 
 OPERATION_ID_MAX = (1 << 62) - 1
 """The highest id of a client's operation. Higher ids belong to background jobs."""
+INTERNAL_MARK = 1 << 61
+"""Marks the ids of the node's own reads, so that the replicas do not count them as client load."""
 _LAP_US = 1_000_000
 
 
@@ -94,11 +96,11 @@ class Operations:
 
     # ---- the table -----------------------------------------------------------------------
 
-    def take_id(self, count: int = 1) -> int:
+    def take_id(self, count: int = 1, *, is_internal: bool = False) -> int:
         """Return the first of `count` new consecutive ids."""
-        first = self._next_id + 1 if self._next_id + count <= OPERATION_ID_MAX else 1
+        first = self._next_id + 1 if self._next_id + count < INTERNAL_MARK else 1
         self._next_id = first + count - 1
-        return first
+        return first | INTERNAL_MARK if is_internal else first
 
     def add_writes(self, op: WriteOp) -> None:
         """Give each write of a batch a new id, and add the batch to the operations in flight."""

@@ -18,7 +18,7 @@ DELETED = record(tombstone("b2"), seen=context("b2"))
 
 def copy(owner: ReplicaRig, data: Encoded) -> bool:
     owner.begin()
-    has_room = store_streamed(owner.replica, KEY, data)
+    has_room = store_streamed(owner.replica, {KEY: data})
     owner.end()
     return has_room
 

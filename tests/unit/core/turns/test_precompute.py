@@ -127,7 +127,7 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
         ),
         (
             Resume(1, [OTHER], incoming=[COPIED]), OTHER, None,
-            lambda it: store_streamed(it, OTHER, COPIED), 1,
+            lambda it: store_streamed(it, {OTHER: COPIED}), 1,
         ),
     ],
 )  # fmt: skip

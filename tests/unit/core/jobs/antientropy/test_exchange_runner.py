@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
+from kvnode.core.jobs.antientropy import streamed_batch
 from kvnode.core.jobs.antientropy.exchange import shared
 from kvnode.core.jobs.antientropy.exchange_runner import ANSWER_US, ExchangeRunner
 from kvnode.core.jobs.antientropy.key_repair import KeyRepairer
@@ -52,9 +55,21 @@ class Rig(TaskRig):
             self.runs.add(begun._replace(**fields))
         self.group.start(None, self.runs.run())
 
-    def _store(self, key, _record):
-        self.stored.append(key)
-        return not self.is_full
+    def _store(self, keys, records, check):
+        def note(_, some):
+            self.stored += some
+            return not self.is_full
+
+        large = [bytes(1 << 15)] * len(records)  # Their keys are looked up in later turns.
+        steps = streamed_batch.store_batch(self.host.replica, None, keys, large, check)
+        result = None
+        while True:
+            with patch.object(streamed_batch, "store_streamed", note):
+                try:
+                    step = steps.send(result)
+                except StopIteration as stop:
+                    return stop.value
+            result = yield step
 
     def _on_end(self, begun, _tally, is_complete):
         self.complete[begun.view.partition] = is_complete

@@ -29,19 +29,6 @@ def test_next_slice_is_delayed_by_the_rate_limit() -> None:
     assert copies.records == 12
 
 
-def test_streaming_stops_if_a_record_cannot_be_stored() -> None:
-    offered = []
-
-    def store(key, _):
-        offered.append(key)
-        return key != KEYS[2]
-
-    copies, records = StreamReceiver(per_s=1_000, store=store), slice_of(1).records
-    assert copies.store(KEYS[:2], records[:2])
-    assert not copies.store(KEYS[2:], records[2:])
-    assert offered == [*KEYS[:3]]
-
-
 def test_under_client_load_slices_stay_small_for_any_record_size() -> None:
     copies = StreamReceiver(per_s=1 << 30, store=lambda *_: True)
     assert copies.limit(is_busy=False) == SLICE

@@ -192,7 +192,7 @@ def test_a_streamed_copy_is_journaled_only_when_its_write_is_acknowledged():
     cluster.hold(lambda _, receiver, message: receiver == 1 and type(message) is ReplicaWrite)
     cluster.put(A, b"v", to=2)
     with cluster[1].editing(A) as replica:
-        store_streamed(replica, A, cluster[2].stored()[A])
+        store_streamed(replica, {A: cluster[2].stored()[A]})
     assert keys(read(cluster)) == []
     write = cluster.held[0]
     cluster.release()
@@ -207,7 +207,7 @@ def test_the_expiry_of_a_streamed_copy_is_journaled(copied_after_s):
     put_together(cluster, [A], ttl_ms=1_500)
     cluster.advance(copied_after_s)
     with cluster[3].editing(A) as replica:
-        store_streamed(replica, A, cluster[1].stored()[A])
+        store_streamed(replica, {A: cluster[1].stored()[A]})
     cluster.advance(2)
     assert keys(read(cluster, node=3)) == [A]
 

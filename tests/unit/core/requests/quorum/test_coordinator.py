@@ -28,7 +28,7 @@ from kvnode.core.messages.events import (
     WriteKind,
 )
 from kvnode.core.replica.fallback import Fallback
-from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.requests.quorum.operations import INTERNAL_MARK
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.dvvset import Context, Vote
@@ -711,7 +711,7 @@ def test_operation_ids_wrap_around_and_skip_the_id_of_unawaited_repairs() -> Non
         Fallback(rig.replica, rig.hints),
         rig.limits,
         cluster_key=CLUSTER_KEY,
-        first_id=OPERATION_ID_MAX - 1,
+        first_id=INTERNAL_MARK - 2,
     )
     rig.held.clear()
     taken = []
@@ -720,7 +720,7 @@ def test_operation_ids_wrap_around_and_skip_the_id_of_unawaited_repairs() -> Non
         [request] = rig.sent(ME)
         assert isinstance(request, ReplicaRead)
         taken.append(request.id)
-    assert taken == [OPERATION_ID_MAX, 1]
+    assert taken == [INTERNAL_MARK - 1, 1]
 
 
 @pytest.mark.parametrize("sickness", ["late", "unproven"])

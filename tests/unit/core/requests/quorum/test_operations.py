@@ -18,7 +18,7 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX, Operations
+from kvnode.core.requests.quorum.operations import INTERNAL_MARK, Operations
 from kvnode.core.requests.quorum.replies import UNREACHED
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.changes import FlushKeyspaces, changed
@@ -61,9 +61,9 @@ def test_ids_are_consecutive_from_a_per_incarnation_start() -> None:
 
 
 def test_ids_wrap_around_below_background_ids_and_skip_zero() -> None:
-    ops = operations(first_id=OPERATION_ID_MAX - 1)
+    ops = operations(first_id=INTERNAL_MARK - 2)
     taken = [ops.take_id(), ops.take_id()]
-    assert taken == [OPERATION_ID_MAX, 1]
+    assert taken == [INTERNAL_MARK - 1, 1]
 
 
 def test_response_goes_to_the_client_session_or_the_forwarding_node() -> None:
@@ -88,7 +88,7 @@ def test_failure_names_the_unreachable_replicas_once() -> None:
 
 
 def test_consecutive_ids_never_wrap_within_a_batch() -> None:
-    ops = operations(first_id=OPERATION_ID_MAX - 2)
+    ops = operations(first_id=INTERNAL_MARK - 3)
     assert [ops.take_id(3), ops.take_id()] == [1, 4]
 
 

@@ -531,3 +531,15 @@ def test_the_members_of_large_keys_make_a_scan_of_keys_repeat_no_partition() -> 
     cluster.hold(note)
     assert len(scan_all(cluster, EVERY, limit=10)) == 3
     assert len(partitions) == len({*partitions.values()}) > 0
+
+
+def test_a_scans_own_reads_of_siblings_throttle_no_node() -> None:
+    cluster = scan_cluster()
+    for number in range(40):
+        key = encode_key("default", b"room", b"%03d" % number)
+        store(cluster, key, record(version("a1", key=key), version("b1", key=key)))
+    scan_page(cluster, entries_of(DEFAULT, b"room"))
+    [page] = cluster.pages
+    assert (len(page.listed), page.is_throttled) == (40, False)
+    assert cluster.messages(ReplicaRead)
+    assert not any(cluster[number].node.is_reserved(cluster.now) for number in cluster.running)
