@@ -93,8 +93,13 @@ def _trees_skip_tombstones() -> Sequence[Place]:
     def fingerprint_if_alive(key: StorageKey, data: bytes) -> int:
         return fingerprint(key, data) if alive(key, data) else 0
 
+    def note_each(self: HashTrees, records: Any) -> None:
+        for key, data in records.items():
+            self.note(key, None, data)
+
     return [
         (HashTrees, "note", broken),
+        (HashTrees, "note_new", note_each),
         (RecordStore, "commit", commit_through_note),
         (tree_rebuild, "fingerprint_of_any", fingerprint_if_alive),
     ]

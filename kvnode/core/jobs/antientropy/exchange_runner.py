@@ -355,7 +355,7 @@ class ExchangeRunner:
         if keys and not (yield from self._copies.store(keys, batch.records, check)):
             raise _Aborted
         run.tally.copied += len(batch.records)
-        free_at = self._copies.on_stored(batch, self._now)
+        free_at = self._copies.on_stored(run.begun.peer, batch, self._now)
         if batch.is_last or len(batch.records) < len(batch.keys):
             return None
         self._together = 1

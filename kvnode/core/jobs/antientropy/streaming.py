@@ -93,7 +93,7 @@ class StreamSources:
 class StreamReceiver:
     """Stores streamed records and limits the rate at which they are requested."""
 
-    __slots__ = ("_per_s", "_record_bytes", "free_at", "records", "store", "yields_until")
+    __slots__ = ("_busy_until", "_per_s", "_record_bytes", "free_at", "records", "store", "yields_until")
 
     def __init__(self, per_s: int, store: Store) -> None:
         """Limit streaming to `per_s` bytes a second."""
@@ -105,8 +105,10 @@ class StreamReceiver:
         """The average record size in bytes in the last streamed batch; initially a high
         estimate.
         """
+        self._busy_until: dict[NodeNumber, Instant] = {}
+        """A sender's report that it serves clients holds until then, or until its next batch."""
         self.yields_until = Instant(0)
-        """Until this instant, streaming is throttled for the clients of the last sender."""
+        """Until this instant, streaming is throttled for the clients of a sender."""
         self.records = 0
         """The number of records that peers have streamed to this node since the process started."""
 
@@ -115,9 +117,10 @@ class StreamReceiver:
         fitting = max(1, SLICE_BUSY_BYTES // self._record_bytes)
         return min(SLICE, SLICE_BUSY, fitting) if is_busy else SLICE
 
-    def on_stored(self, slice_: KeysResponse, now: Instant) -> Instant:
+    def on_stored(self, sender: NodeNumber, slice_: KeysResponse, now: Instant) -> Instant:
         """Count a batch that has been stored, and return when the next may be requested."""
-        self.yields_until = Instant(now + SERVED_US if slice_.is_busy else 0)
+        self._busy_until[sender] = Instant(now + SERVED_US if slice_.is_busy else 0)
+        self.yields_until = max(self._busy_until.values())
         self.records += len(slice_.records)
         size = sum(map(len, slice_.records))
         if size:
