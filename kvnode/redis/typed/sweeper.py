@@ -64,6 +64,8 @@ class Sweeper:
             return (yield from job(session, name, cutoff_ms))
         except CommandError as error:
             log.debug("typed_key_cleanup_postponed why=%s", error)
+            if job is check:  # A sweep is found again by the next round of the cleanup job.
+                self._cleanup.typed.check(key, self._host.wall_ms() + self._cleanup.grace_ms)
             return None
         finally:
             release_latches(session)

@@ -74,10 +74,9 @@ def test_removed_items_leave_no_record_even_if_a_replica_missed_their_removal():
         def records():
             return [cluster.metric(node, "records") for node in cluster.ids]
 
-        def has_only_headers_and_one_item():
+        def has_only_one_header_and_one_item():
             cluster.advance(300)  # Each stage of the cleanup has a grace period.
-            # If a jump of the clocks fails the check of the emptied key, its header awaits a scrub.
-            return records() == [db.count() + 1] * 3 and b"deleted" not in set(db.keys())
+            return records() == [2] * 3
 
         kept, emptied, deleted = map(db.as_json().hash, ("kept", "emptied", "deleted"))
         kept["figs"] = 2
@@ -91,5 +90,5 @@ def test_removed_items_leave_no_record_even_if_a_replica_missed_their_removal():
         cluster.start("n3")
         db.wait_converged()
 
-        until(has_only_headers_and_one_item, within_s=200, what="the cleanup")
+        until(has_only_one_header_and_one_item, within_s=200, what="the cleanup")
         assert [dict(cart.items()) for cart in (kept, emptied, deleted)] == [{"figs": 2}, {}, {}]

@@ -93,7 +93,15 @@ class StreamSources:
 class StreamReceiver:
     """Stores streamed records and limits the rate at which they are requested."""
 
-    __slots__ = ("_busy_until", "_per_s", "_record_bytes", "free_at", "records", "store", "yields_until")
+    __slots__ = (
+        "_busy_until",
+        "_per_s",
+        "_record_bytes",
+        "free_at",
+        "records",
+        "store",
+        "yields_until",
+    )
 
     def __init__(self, per_s: int, store: Store) -> None:
         """Limit streaming to `per_s` bytes a second."""
