@@ -44,6 +44,7 @@ from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
 from kvclient.errors import (
     ChangeCancelled,
+    ClusterReplaced,
     ConditionFailed,
     CorruptData,
     CursorExpired,
@@ -107,6 +108,7 @@ __all__ = [
     "ChangeResult",
     "Claimed",
     "Client",
+    "ClusterReplaced",
     "Collection",
     "ConditionFailed",
     "Confidence",

@@ -11,8 +11,8 @@ import math
 import operator
 import pickle
 import re
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
 
 from django.contrib.sessions.backends import cache as cache_sessions
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -21,6 +21,7 @@ from django.core.exceptions import ImproperlyConfigured
 # isort: split
 from asgiref.sync import sync_to_async  # It comes with Django, whose absence is the clearer error.
 
+from kvclient._api.cache_breaker import CacheBreaker
 from kvclient._api.cache_store import CacheStore
 from kvclient._calls import validation
 from kvclient._calls.client_settings import parse_seeds
@@ -32,25 +33,32 @@ from kvproto.url import from_environment
 
 __all__ = ["KvnodeCache", "SessionStore"]
 
+T = TypeVar("T")
+
 _KEYSPACE = "django"
-_OPTIONS = ("keyspace", "password")
+_OPTIONS = ("keyspace", "password", "ignore_outages")
+_IGNORING_TIMEOUT_S = 1.0
+"""The default timeout of a call whose failure is ignored."""
 _PREFIX = b"django:"
 """Begins every stored key, so that `clear` cannot delete anything that Django has not written."""
 _SESSION_KEY = re.compile(r"(django\.contrib\.sessions\.cache(d_db)?)(.+)", re.DOTALL)
 """The key of a session, which ends in the user's cookie. `cached_db` keeps only a copy here."""
 
-_stores: dict[tuple[str, str, str | None], CacheStore] = {}
+_stores: dict[tuple[str, str, str | None, float], CacheStore] = {}
 """The stores of this process. Django creates a backend for each thread or asynchronous request."""
+_breakers: dict[CacheStore, CacheBreaker] = {}
 
 
 class KvnodeCache(BaseCache):  # type: ignore[misc]
     """Django's cache API on a kvnode keyspace. Django documents the methods and their arguments.
 
-    Every method raises a `KVError` if the cluster cannot serve it within the URL's timeout.
+    Every method raises a `KVError` if the cluster cannot serve it within the URL's timeout. With
+    `ignore_outages`, only `clear` and calls for sessions do so, and all others act as on a miss.
 
     Args:
         location: A kvnode URL, or the addresses of some nodes. Defaults to KVNODE_URL.
-        params: The cache's entry in `CACHES`. `OPTIONS` can have `keyspace` and `password`.
+        params: The cache's entry in `CACHES`. `OPTIONS` can have `keyspace`, `password` and
+            `ignore_outages`.
 
     Raises:
         ImproperlyConfigured: The location or an option is invalid.
@@ -58,22 +66,28 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
 
     def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
         super().__init__(params)
-        self._store = _shared_store(location, params.get("OPTIONS", {}))
+        options = params.get("OPTIONS", {})
+        self._store = _shared_store(location, options, DEFAULT_TIMEOUT_S)
+        self._breaker = _shared_breaker(location, options)
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return a key's value, or `default` if the key is absent."""
-        stored = self._store.get(self._key(key, version))
+        stored = self._get(key, version)
         return default if stored is None else _decode(stored)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
         names = {key: self._key(key, version) for key in keys}
-        found = zip(names, self._store.get_many(list(names.values())), strict=True)
+        misses: list[bytes | None] = [None] * len(names)
+        values = self._run(
+            names, lambda store: store.get_many([*names.values()]), misses, is_read=True
+        )
+        found = zip(names, values, strict=True)
         return {key: _decode(stored) for key, stored in found if stored is not None}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether a key exists."""
-        return self._store.get(self._key(key, version)) is not None
+        return self._get(key, version) is not None
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -81,20 +95,22 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
         """Store a value. One that is too large only deletes the old value."""
         name, stored = self._key(key, version), _encode(value)
         if ttl := self._ttl(timeout):
-            self._store.set(name, stored, ttl, required=_is_only_copy(key))
+            required = _is_only_copy(key)
+            self._run([key], lambda store: store.set(name, stored, ttl, required=required), False)
         else:
-            self._store.delete(name)
+            self._delete(key, name)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store several values, and return the keys of those that are too large."""
+        """Store several values, and return the keys of those that were not stored."""
         keys = {self._key(key, version): key for key in data}
         values = {name: _encode(data[key]) for name, key in keys.items()}
         if not (ttl := self._ttl(timeout)):
-            self._store.delete_many(list(values))
+            self._run(data, lambda store: store.delete_many(list(values)), None)
             return []
-        results = zip(keys.values(), self._store.set_many(values, ttl), strict=True)
+        stored = self._run(data, lambda store: store.set_many(values, ttl), [False] * len(keys))
+        results = zip(keys.values(), stored, strict=True)
         return [key for key, is_stored in results if not is_stored]
 
     def add(
@@ -103,13 +119,18 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
         """Atomically store a value if the key is absent, and return whether it was."""
         name, stored = self._key(key, version), _encode(value)
         if ttl := self._ttl(timeout):
-            return self._store.add(name, stored, ttl, required=_is_only_copy(key))
-        return self._store.get(name) is None
+            required = _is_only_copy(key)
+            return self._run(
+                [key], lambda store: store.add(name, stored, ttl, required=required), False
+            )
+        return self._run([key], lambda store: store.get(name) is None, False, is_read=True)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Give a key a new timeout, and return whether it exists."""
         name, ttl = self._key(key, version), self._ttl(timeout)
-        return self._store.touch(name, ttl) if ttl else self._store.delete(name)
+        if not ttl:
+            return self._delete(key, name)
+        return self._run([key], lambda store: store.touch(name, ttl), False)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Atomically add to an integer, keep its expiry, and return the sum.
@@ -122,21 +143,25 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
         if not NUMBER_MIN <= operator.index(delta) <= NUMBER_MAX:
             raise TypeError(f"delta must be a 64-bit integer, got {delta!r}")
         try:
-            return self._store.incr(name, delta)
+            total = self._run([key], lambda store: store.incr(name, delta), None)
         except ConditionFailed as failure:
             if not failure.version:
                 raise ValueError(f"Key '{key}' not found") from None
             raise TypeError(
                 f"cannot add {delta} to {key!r}: its value and the sum must be 64-bit integers"
             ) from None
+        if total is None:
+            raise ValueError(f"Key '{key}' not found, because the cache is unavailable")
+        return total
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key, and return whether it existed."""
-        return self._store.delete(self._key(key, version))
+        return self._delete(key, self._key(key, version))
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete several keys."""
-        self._store.delete_many([self._key(key, version) for key in keys])
+        names = {self._key(key, version): key for key in keys}
+        self._run(names.values(), lambda store: store.delete_many(list(names)), None)
 
     def clear(self) -> None:
         """Delete all of Django's keys in the keyspace, whatever their prefix and version.
@@ -170,6 +195,29 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Run `delete_many` in a thread."""
         await sync_to_async(self.delete_many)(keys, version)
+
+    def _get(self, key: Any, version: int | None) -> bytes | None:
+        name = self._key(key, version)
+        return self._run([key], lambda store: store.get(name), None, is_read=True)
+
+    def _delete(self, key: Any, name: bytes) -> bool:
+        return self._run([key], lambda store: store.delete(name), False)
+
+    def _run(
+        self,
+        keys: Iterable[Any],
+        call: Callable[[CacheStore], T],
+        fallback: T,
+        *,
+        is_read: bool = False,
+    ) -> T:
+        """Return the result of a call for these keys, or `fallback` in an outage that is ignored.
+
+        For a session, a false miss would log the user out, and a lost delete would undo a logout.
+        """
+        if self._breaker is None or any(_SESSION_KEY.fullmatch(str(key)) for key in keys):
+            return call(self._store)
+        return self._breaker.run(call, fallback, is_read=is_read)
 
     def _key(self, key: Any, version: int | None) -> bytes:
         """Return the stored key. Only keys that end in a digest have the maximum length."""
@@ -219,11 +267,24 @@ def _is_only_copy(key: Any) -> bool:
     return session is not None and not session[2]
 
 
-def _shared_store(location: str | Iterable[str], options: Mapping[str, Any]) -> CacheStore:
+def _shared_breaker(
+    location: str | Iterable[str], options: Mapping[str, Any]
+) -> CacheBreaker | None:
+    if not isinstance(is_wanted := options.get("ignore_outages", False), bool):
+        raise ImproperlyConfigured(f"ignore_outages must be True or False, got {is_wanted!r}")
+    if not is_wanted:
+        return None
+    store = _shared_store(location, options, _IGNORING_TIMEOUT_S)
+    return _breakers.get(store) or _breakers.setdefault(store, CacheBreaker(store, _PREFIX))
+
+
+def _shared_store(
+    location: str | Iterable[str], options: Mapping[str, Any], default_s: float
+) -> CacheStore:
     if unknown := sorted(options.keys() - _OPTIONS):
         raise ImproperlyConfigured(
             f"KvnodeCache has no option {', '.join(unknown)}; OPTIONS takes "
-            f"{' and '.join(_OPTIONS)}, and the URL in LOCATION takes the client's settings"
+            f"{', '.join(_OPTIONS)}, and the URL in LOCATION takes the client's settings"
         )
     text = location if isinstance(location, str) else ",".join(location)
     try:
@@ -231,11 +292,11 @@ def _shared_store(location: str | Iterable[str], options: Mapping[str, Any]) -> 
         # The keyspace in KVNODE_URL is the application's, so the cache does not use it.
         named = options.get("keyspace") or (text and url.keyspace) or _KEYSPACE
         keyspace = validation.keyspace_name(named)
-        timeout_s = validation.timeout_seconds(url.timeout, DEFAULT_TIMEOUT_S)
+        timeout_s = validation.timeout_seconds(url.timeout, default_s)
     except InvalidRequest as error:
         raise ImproperlyConfigured(f"invalid settings for KvnodeCache: {error}") from None
-    settings = (text or from_environment() or "", keyspace, options.get("password"))
-    return _stores.get(settings) or _stores.setdefault(settings, CacheStore(*settings, timeout_s))
+    settings = (text or from_environment() or "", keyspace, options.get("password"), timeout_s)
+    return _stores.get(settings) or _stores.setdefault(settings, CacheStore(*settings))
 
 
 def _encode(value: Any) -> bytes:

@@ -77,6 +77,13 @@ class Unavailable(KVError):
     default_retry_safe = True
 
 
+class ClusterReplaced(Unavailable):
+    """Another cluster now runs at the client's addresses. Create a new client to use that one.
+
+    This happens after a cluster was deleted and created again. The request had no effect.
+    """
+
+
 class CursorExpired(KVError):
     """Changes after a cursor of the change feed may be gone. Start again with a snapshot."""
 

@@ -18,10 +18,13 @@ import math
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from ipaddress import ip_address
+
+from kvproto.native import native_lock, start_native_thread, unpatched
+from kvproto.real_time import monotonic
 
 LOOKUP_S = 12.0
 """The default timeout of a lookup. It allows for two lost queries, at the usual 5 s each."""
@@ -57,7 +60,7 @@ class _Name:
 
     def __init__(self, host: str) -> None:
         self._host = host
-        self._lock = threading.Lock()
+        self._lock = native_lock()
         self._addresses: tuple[str, ...] = ()
         self._failure = ""
         self._finished_at = -math.inf
@@ -79,7 +82,7 @@ class _Name:
     def refresh(self, wake: Callable[[], None], timeout_s: float) -> Iterator[float]:
         """Start a lookup if one is due, and yield how many seconds to wait for a call of `wake`."""
         with self._lock:
-            now = time.monotonic()
+            now = monotonic()
             if is_due := self._is_due(now):
                 self._pending.append(now)
                 self._threads += 1
@@ -113,7 +116,7 @@ class _Name:
     def _start(self, began: float) -> None:
         name = f"resolve {self._host}"
         try:
-            threading.Thread(target=self._look_up, args=(began,), name=name, daemon=True).start()
+            start_native_thread(partial(self._look_up, began), name)
         except RuntimeError:  # An exit handler cannot start a thread.
             if self._addresses:
                 self._finish(began, self._addresses)
@@ -136,7 +139,7 @@ class _Name:
             if began not in self._pending:  # A newer lookup has overtaken this one.
                 return
             self._pending = [other for other in self._pending if other > began]
-            self._finished_at, self._failure = time.monotonic(), failure
+            self._finished_at, self._failure = monotonic(), failure
             if addresses is not None:
                 self._addresses = addresses
             waiters = list(self._waiters)
@@ -163,7 +166,8 @@ def _name(host: str) -> _Name:
 
 def _system_addresses(host: str) -> tuple[str, ...]:
     """Return a name's addresses, each only once, although a hosts file may repeat them."""
-    places = (each[-1] for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
+    look_up = unpatched(socket, "getaddrinfo")
+    places = (each[-1] for each in look_up(host, None, type=socket.SOCK_STREAM))
     # A link-local IPv6 address needs its scope.
     found = (f"{x[0]}%{x[3]}" if len(x) == 4 and x[3] else str(x[0]) for x in places)
     return tuple(dict.fromkeys(found))

@@ -142,6 +142,14 @@ class TLS:
         self._missing = ""
         """The error text to use if the certificate file selected by `TLS.of` does not exist."""
 
+    def __getstate__(self) -> dict[str, object]:
+        # An SSL context cannot be pickled, so the copy reads the files again.
+        return {name: value for name, value in vars(self).items() if name != "context"}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state)
+        self.context = Reloadable(self._made, self.files)
+
     @classmethod
     def of(cls, folder: str | Path, user: str | None = None, password: str | None = None) -> Self:
         """Return the credentials in a directory of certificates.

@@ -25,7 +25,7 @@ class AsyncStatusApi:
     def topology(self) -> Topology:
         """The cluster's members, keyspaces and preference lists, as last seen by this client.
 
-        Reading it before the client has connected raises RuntimeError.
+        Reading it before an asyncio client has connected raises RuntimeError.
         """
         return self._connection.topology
 
@@ -33,7 +33,7 @@ class AsyncStatusApi:
     def region(self) -> str:
         """The region that the client uses now, which is not its own after a failover.
 
-        Reading it before the client has connected raises RuntimeError.
+        Reading it before an asyncio client has connected raises RuntimeError.
         """
         return self._connection.region
 
@@ -67,7 +67,10 @@ class AsyncStatusApi:
             KVError: The client could not connect, or the cluster rejected its credentials.
         """
         return await self._connection.call(
-            lambda cluster, left_s: cluster.status(left_s), timeout, default_s=STATUS_TIMEOUT_S
+            lambda cluster, left_s: cluster.status(left_s),
+            timeout,
+            default_s=STATUS_TIMEOUT_S,
+            is_status=True,
         )
 
     async def conflicts(

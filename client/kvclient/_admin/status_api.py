@@ -26,7 +26,7 @@ class StatusApi:
     def topology(self) -> Topology:
         """The cluster's members, keyspaces and preference lists, as last seen by this client.
 
-        Reading it before the client has connected raises RuntimeError.
+        Reading it before an asyncio client has connected raises RuntimeError.
         """
         return self._connection.topology
 
@@ -34,7 +34,7 @@ class StatusApi:
     def region(self) -> str:
         """The region that the client uses now, which is not its own after a failover.
 
-        Reading it before the client has connected raises RuntimeError.
+        Reading it before an asyncio client has connected raises RuntimeError.
         """
         return self._connection.region
 
@@ -68,7 +68,10 @@ class StatusApi:
             KVError: The client could not connect, or the cluster rejected its credentials.
         """
         return self._connection.call(
-            lambda cluster, left_s: cluster.status(left_s), timeout, default_s=STATUS_TIMEOUT_S
+            lambda cluster, left_s: cluster.status(left_s),
+            timeout,
+            default_s=STATUS_TIMEOUT_S,
+            is_status=True,
         )
 
     def conflicts(

@@ -26,12 +26,10 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
-from time import monotonic
 from typing import Generic
 
 from kvclient._api.async_lease import AsyncLease
 from kvclient._base.background import AsyncRepeater
-from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._calls import responses, validation
@@ -56,6 +54,7 @@ from kvclient.errors import (
     Unavailable,
 )
 from kvproto.fills import INVALIDATED, fill_id
+from kvproto.real_time import since_boot
 from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
 from kvproto.timestamps import LOGICAL_BITS, ms_of_hlc
 
@@ -70,7 +69,7 @@ log = logging.getLogger("kvclient")
 
 def _now() -> float:
     """Return a monotonic time in seconds that keeps running while the machine is suspended."""
-    return monotonic() + slept_s()
+    return since_boot()
 
 
 def _lock_name(name: Name) -> Entry:

@@ -10,7 +10,6 @@ Invariants:
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeAlias, cast
@@ -21,6 +20,7 @@ from kvclient._calls.claim_cursors import WINDOW_BYTES, ClaimCursor, Item
 from kvclient.errors import ConditionFailed, InvalidRequest, MultipleValues, Uncertain
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
+from kvproto.real_time import monotonic
 
 Decode: TypeAlias = Callable[[Item], tuple[Any, Any]]
 """Converts an entry's key and value to the form in which the caller receives them."""
@@ -33,7 +33,7 @@ class AsyncClaims(AsyncKeys):
         validation.timeout_seconds(timeout, self._connection.timeout_s)
         tried: set[Item] = set()
         with self._connection.claim_cursors.borrow(self._name, self._collection) as cursor:
-            cursor.rewind_if_due(time.monotonic())
+            cursor.rewind_if_due(monotonic())
             while item := cursor.take() or await self._list_on(cursor, tried, timeout):
                 tried.add(item)
                 try:
@@ -56,9 +56,9 @@ class AsyncClaims(AsyncKeys):
             # The listing includes the last entry if that could not be claimed.
             items = [item for item in items if item[0] != cursor.start]
         if not items:
-            began = time.monotonic()
+            began = monotonic()
             items = await self._list_untried(None, cursor.window, tried, timeout)
-            cursor.note_listing_from_start(began, time.monotonic())
+            cursor.note_listing_from_start(began, monotonic())
         cursor.fill(items)
         return cursor.take()
 

@@ -34,9 +34,9 @@ class AsyncClient(
     """A client of one cluster, for asyncio.
 
     It connects on entering `async with`, or during its first call and within that call's timeout.
-    It belongs to that event loop until the loop closes, or until it is closed and entered again.
-    Cancelling a call frees its resources in the client,
-    but a cancelled write or increment may still take effect.
+    Each event loop that uses it gets its own connections, and `async with` reopens a closed client.
+    Cancelling a call frees its resources in the client, but a cancelled write or increment may
+    still take effect.
 
     Every call raises TypeError for an argument of the wrong type, and RuntimeError once the client
     is closed.
@@ -106,13 +106,13 @@ class AsyncClient(
         super().__init__(connection, settings.keyspace, own_session)
 
     async def __aenter__(self) -> Self:
-        self._connection.reopen()
+        self._connection.enter()
         try:
             await self._connection.connected(self._connection.timeout_s)
         except asyncio.CancelledError:
             # Close explicitly: the connection may have been opened just before the cancellation,
             # and `__aexit__` will not run.
-            await self.close()
+            await self._connection.close(spares_entered=True)
             raise
         return self
 
@@ -122,7 +122,7 @@ class AsyncClient(
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        await self.close()
+        await self._connection.close(spares_entered=True)
 
     async def close(self) -> None:
         """Disconnect. Calls in flight fail as if they had timed out. Closing twice is harmless.
@@ -132,8 +132,5 @@ class AsyncClient(
 
         Closing first waits, for at most the client's timeout, for locks that are being freed after
         a cancellation. A lock that is still held is no longer renewed, and expires with its TTL.
-
-        Raises:
-            RuntimeError: The running event loop is not the one in which the client connected.
         """
         await self._connection.close()

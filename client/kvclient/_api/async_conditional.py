@@ -7,7 +7,6 @@ linearizable; docs/guarantees.md states the promise and its limits.
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -25,6 +24,7 @@ from kvclient._routing.conditional import ConditionalOperation
 from kvclient.errors import Unavailable, Uncertain, WrongType
 from kvclient.results import Latest
 from kvproto.conditional import Action
+from kvproto.real_time import monotonic
 
 
 class AsyncConditional(KeyspaceView[AsyncConnection]):
@@ -222,15 +222,15 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
     ) -> ConditionalOperation:
         """Run an operation and return it, or its repetition if it met an emptied typed key."""
         connection = self._connection
-        until = time.monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
+        until = monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
         await connection.finish(operation, timeout, self._session, as_stored=True)
         if isinstance(operation.error, WrongType) and await retire_if_empty(
-            connection, self._name, operation.key, max(LEAST_S, until - time.monotonic())
+            connection, self._name, operation.key, max(LEAST_S, until - monotonic())
         ):
             operation = ConditionalOperation(
                 self._name, operation.key, operation.request, expires_at_ms=operation.expires_at_ms
             )
-            left_s = max(LEAST_S, until - time.monotonic())
+            left_s = max(LEAST_S, until - monotonic())
             await connection.finish(operation, left_s, self._session, as_stored=True)
         return operation
 

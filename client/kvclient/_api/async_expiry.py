@@ -8,7 +8,6 @@ With a time in the past it acts as a delete, so it leaves a tombstone even for a
 from __future__ import annotations
 
 import math
-from time import monotonic
 
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import validation
@@ -21,6 +20,7 @@ from kvclient._routing.kinds import PEEK
 from kvclient._routing.operation import Operation
 from kvclient.errors import KVError, WrongType
 from kvproto.expiry import stored_expiry
+from kvproto.real_time import monotonic
 
 _NOTHING_THERE = b"0"
 _SHORTEST_TIMEOUT_S = 0.001

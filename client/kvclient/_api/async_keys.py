@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
@@ -38,6 +37,7 @@ from kvclient.errors import MultipleValues, Uncertain, WrongType, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
+from kvproto.real_time import monotonic
 
 DefaultT = TypeVar("DefaultT")
 
@@ -340,9 +340,9 @@ class AsyncKeys(AsyncCaching, AsyncConditional, AsyncCounters, AsyncExpiry, Asyn
         name = (id(self._connection), self._name, self._collection, validation.key_bytes(key))
         try:
             with closing(AsyncUpdateTurn(name)) as turn:
-                timeout_s, began = validation.timeout_seconds(timeout, math.inf), time.monotonic()
+                timeout_s, began = validation.timeout_seconds(timeout, math.inf), monotonic()
                 await turn.wait(timeout_s / 2)
-                left_s = timeout and max(LEAST_S, timeout_s - (time.monotonic() - began))
+                left_s = timeout and max(LEAST_S, timeout_s - (monotonic() - began))
                 return await self._connection.finish_steps(steps, left_s, self._session)
         except Uncertain as error:
             unrepeatable(error)

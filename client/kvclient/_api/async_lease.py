@@ -26,7 +26,6 @@ import logging
 import math
 import os
 import socket
-import time
 import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -39,7 +38,6 @@ from typing import Self
 
 from kvclient._base import observers
 from kvclient._base.background import AsyncRepeater, async_sleep
-from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Name
 from kvclient._calls import conditions, validation
 from kvclient._calls.async_connection import AsyncConnection
@@ -58,6 +56,7 @@ from kvclient.errors import (
     WrongType,
 )
 from kvproto.conditional import Action
+from kvproto.real_time import since_boot
 
 RENEW_AFTER = 1 / 3
 """The fraction of the TTL after which a lease is renewed."""
@@ -88,7 +87,7 @@ _random = SystemRandom()  # It has no state, so forked workers do not back off i
 
 def _now() -> float:
     """Return a monotonic time in seconds that keeps running while the machine is suspended."""
-    return time.monotonic() + slept_s()
+    return since_boot()
 
 
 async def _call_if_alive(
@@ -164,6 +163,11 @@ class AsyncLease:
     def _is_holder(self) -> bool:
         """Return whether this process has acquired the lease and has not released it."""
         return self._is_held and self._pid == os.getpid()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        raise TypeError(
+            "a lock cannot be copied or pickled: pass the client, and call lock() there"
+        )
 
     async def __aenter__(self) -> Self:
         return await self.acquire()

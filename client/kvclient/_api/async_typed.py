@@ -9,7 +9,6 @@ in `formats`. The subclasses that add listings are next to the classes that they
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
@@ -27,6 +26,7 @@ from kvclient._calls.update_loop import DELETE
 from kvclient._calls.validation import Key, timeout_seconds
 from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
 from kvclient.results import Latest, WriteResult
+from kvproto.real_time import monotonic
 
 
 class AsyncTypedKeys(AsyncTypedItemAccess[T]):
@@ -354,7 +354,7 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         run it again with that.
         """
         expected = stored = None if equals is ... else self._format.encode(equals)
-        until = time.monotonic() + timeout_seconds(timeout, self._raw._connection.timeout_s)  # noqa: SLF001
+        until = monotonic() + timeout_seconds(timeout, self._raw._connection.timeout_s)  # noqa: SLF001
         while True:
             try:
                 return await write(equals=stored, timeout=timeout)
@@ -366,13 +366,13 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
                 if stored is None:
                     self._format.decode_current(key, failure)
                     raise
-            timeout = max(LEAST_S, until - time.monotonic())
+            timeout = max(LEAST_S, until - monotonic())
 
     async def _other_encoding(
         self, key: Key, expected: bytes | None, failure: ConditionFailed, until: float
     ) -> bytes | None:
         """Return the key's bytes if they stand for the expected value, and time remains."""
-        left_s = until - time.monotonic()
+        left_s = until - monotonic()
         if expected is None or self._format.is_equal is None or not failure.version or left_s <= 0:
             return None
         stored: bytes | None = failure.value

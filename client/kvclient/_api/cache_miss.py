@@ -28,12 +28,10 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
-from time import monotonic
 from typing import Generic
 
 from kvclient._api.lease import Lease
 from kvclient._base.background import Repeater
-from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._calls import responses, validation
@@ -58,6 +56,7 @@ from kvclient.errors import (
     Unavailable,
 )
 from kvproto.fills import INVALIDATED, fill_id
+from kvproto.real_time import since_boot
 from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
 from kvproto.timestamps import LOGICAL_BITS, ms_of_hlc
 
@@ -72,7 +71,7 @@ log = logging.getLogger("kvclient")
 
 def _now() -> float:
     """Return a monotonic time in seconds that keeps running while the machine is suspended."""
-    return monotonic() + slept_s()
+    return since_boot()
 
 
 def _lock_name(name: Name) -> Entry:

@@ -16,20 +16,22 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
 from typing import TypeVar
 
 from kvclient._api.client import Client
 from kvclient._base.forks import ForkAware, notice_fork, survive
+from kvclient._base.threads import map_concurrently
 from kvclient._calls import conditions
 from kvclient._calls.connection_base import LEAST_S
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient.errors import (
+    ClusterReplaced,
     ConditionFailed,
     InvalidRequest,
     KVError,
@@ -41,7 +43,9 @@ from kvclient.errors import (
     Uncertain,
     UnknownKeyspace,
 )
+from kvclient.results import Latest
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.real_time import monotonic
 
 T = TypeVar("T")
 log = logging.getLogger("kvclient")
@@ -50,10 +54,19 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
 _CONCURRENT_WRITES = 16
 _KEYS_PER_STEP = 1_000
 """The number of keys that `clear` lists before it deletes them."""
+_INTEGER = re.compile(rb"-?\d+")
+
+TRANSIENT = (Overloaded, Timeout, Unavailable, Uncertain)
+"""The errors of a cluster that cannot serve a request at the moment."""
 
 
 class _PaxosClient(Client):
-    """A client with two more conditional writes, which the public API has no call for."""
+    """A client with the conditional writes that the public API has no call for."""
+
+    @property
+    def has_connected(self) -> bool:
+        """Whether the client has ever reached its cluster."""
+        return self._connection.cluster is not None
 
     def overwrite(self, key: bytes, value: bytes, ttl: float, timeout: float) -> int:
         """Store a value whatever the key holds, and return its version."""
@@ -66,6 +79,16 @@ class _PaxosClient(Client):
         request = ConditionalRequest(Action.ADD, Condition.PRESENT, amount=amount)
         operation = ConditionalOperation(self._name, self._full_name(key), request)
         return self._write_conditionally(operation, _sum_of, timeout)
+
+    def renew_integer(self, key: bytes, ttl: float, timeout: float) -> int:
+        """Give an existing integer a new TTL whatever its value, by adding 0 to it."""
+        request = ConditionalRequest(Action.ADD, Condition.PRESENT)
+        operation = conditions.put(self._name, self._full_name(key), request, b"", ttl)
+        return self._write_conditionally(operation, _sum_of, timeout)
+
+    def has_expired(self, found: Latest[bytes]) -> bool:
+        """Return whether a value's expiry has passed by the cluster's time."""
+        return 0 < found.expires_ms <= self._connection.wall_ms()
 
 
 def _sum_of(operation: ConditionalOperation) -> int:
@@ -84,16 +107,16 @@ class CacheStore(ForkAware):
         self.keyspace = keyspace
         self._timeout_s = timeout_s
         # All users of a site would share one session, whose reads could fail in a partition.
-        self._connect = partial(
-            _PaxosClient, url, keyspace=keyspace, password=password, session=False
+        self._new_client = partial(
+            _PaxosClient, url, keyspace=keyspace, password=password, session=False, lazy=True
         )
         self._client: _PaxosClient | None = None
-        self._connecting = threading.Lock()
+        self._creating = threading.Lock()
         survive(self)
 
     def renew(self) -> None:
         """In a forked child, replace the lock, which a thread of the parent may hold."""
-        self._connecting = threading.Lock()
+        self._creating = threading.Lock()
 
     def get(self, key: bytes) -> bytes | None:
         """Return a key's value, or None if it is absent."""
@@ -133,7 +156,8 @@ class CacheStore(ForkAware):
                 lambda db, left_s: db.put_if(key, value, absent=True, ttl=ttl, timeout=left_s)
             )
         except InvalidRequest as error:
-            if required or self._client is None:  # Without a client, the settings are at fault.
+            # Without a connection, the settings are at fault.
+            if required or self._client is None or not self._client.has_connected:
                 raise
             _warn_of_refusal(key, error)
             return False
@@ -149,21 +173,24 @@ class CacheStore(ForkAware):
 
     def touch(self, key: bytes, ttl: float) -> bool:
         """Give a key a new TTL, and return whether it exists."""
-        deadline = time.monotonic() + self._timeout_s
+        found = self._retry(lambda db, left_s: db.get_latest(key, timeout=left_s))
+        if found is None:
+            return False
+        is_integer = _INTEGER.fullmatch(found.value)
 
-        def rewrite(value: bytes, version: int, db: _PaxosClient, left_s: float) -> int:
-            return db.put_if(key, value, version=version, ttl=ttl, timeout=left_s)
+        def rewrite(db: _PaxosClient, left_s: float) -> int:
+            if is_integer:
+                return db.put_if(key, found.value, equals=found.value, ttl=ttl, timeout=left_s)
+            return db.put_if(key, found.value, version=found.version, ttl=ttl, timeout=left_s)
 
-        while found := self._retry(lambda db, left_s: db.get_latest(key, timeout=left_s)):
-            if self._holds(partial(rewrite, found.value, found.version)):
-                return True
-            if time.monotonic() > deadline:
-                raise Timeout(
-                    f"the TTL was not changed, because other clients kept writing the key for "
-                    f"{self._timeout_s:g} s",
-                    outcome="not applied",
-                )
-        return False
+        if self._holds(rewrite):
+            return True
+        # Retrying could starve, and is not needed. Every write but `incr` replaces the TTL, so this
+        # call counts as having happened just before the write that overtook it.
+        if is_integer and self._holds(lambda db, left_s: db.renew_integer(key, ttl, left_s)):
+            return True
+        # An expiry is no such write. The key may be absent now, or may have been stored again.
+        return self.touch(key, ttl) if self._current().has_expired(found) else True
 
     def delete(self, key: bytes) -> bool:
         """Delete a key, and return whether it existed."""
@@ -201,16 +228,16 @@ class CacheStore(ForkAware):
         The client retries too, but gives up early when many of its operations fail at once, as they
         do when a node dies.
         """
-        deadline, pause_s = time.monotonic() + self._timeout_s, _FIRST_PAUSE_S
+        deadline, pause_s = monotonic() + self._timeout_s, _FIRST_PAUSE_S
         uncertain: Uncertain | None = None
         is_missing = False
 
         def left_s() -> float:
-            return max(LEAST_S, deadline - time.monotonic())
+            return max(LEAST_S, deadline - monotonic())
 
         while True:
+            db = self._client or self._current()
             try:
-                db = self._client or self._connected(left_s())
                 if is_missing:
                     self._create_keyspace(db, left_s())
                     is_missing = False
@@ -218,7 +245,9 @@ class CacheStore(ForkAware):
                     return call(db, left_s())
                 result: T = uncertain.resolve(timeout=left_s())
                 return result
-            except (Overloaded, Timeout, Unavailable, Uncertain, UnknownKeyspace) as error:
+            except (*TRANSIENT, UnknownKeyspace) as error:
+                if isinstance(error, ClusterReplaced):
+                    self._discard(db)
                 if left_s() <= pause_s + LEAST_S:
                     raise
                 if isinstance(error, UnknownKeyspace):
@@ -228,20 +257,21 @@ class CacheStore(ForkAware):
             time.sleep(random.uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
-    def _connected(self, timeout_s: float) -> _PaxosClient:
+    def _current(self) -> _PaxosClient:
         notice_fork()
-        deadline = time.monotonic() + timeout_s
-        if not self._connecting.acquire(timeout=timeout_s):
-            raise Unavailable(f"could not connect to the cluster within {self._timeout_s:g} s")
-        try:
-            if self._client is None:
-                self._client = self._connect(timeout=max(LEAST_S, deadline - time.monotonic()))
+        with self._creating:
+            try:
+                self._client = self._client or self._new_client(timeout=self._timeout_s)
+            except KVError as error:
+                # Django's error reports show every frame's variables, and some hold the password.
+                raise error.with_traceback(None) from None
             return self._client
-        except KVError as error:
-            # Django's error reports show every frame's variables, and some hold the password.
-            raise error.with_traceback(None) from None
-        finally:
-            self._connecting.release()
+
+    def _discard(self, db: _PaxosClient) -> None:
+        """Stop using a client. It closes itself once the other threads have let go of it."""
+        with self._creating:
+            if self._client is db:
+                self._client = None
 
     def _create_keyspace(self, db: _PaxosClient, timeout_s: float) -> None:
         try:
@@ -259,5 +289,4 @@ def _warn_of_refusal(key: bytes, error: InvalidRequest) -> None:
 
 def _for_each(write: Callable[[bytes], T], keys: Sequence[bytes]) -> list[T]:
     """Write the keys concurrently, so that they share round trips and syncs. Stop at an error."""
-    with ThreadPoolExecutor(_CONCURRENT_WRITES, "kvclient-cache") as pool:
-        return list(pool.map(write, keys))
+    return map_concurrently(write, keys, threads=_CONCURRENT_WRITES)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from datetime import timedelta
 from random import SystemRandom
-from time import monotonic
 from typing import Any, cast
 
 from kvclient._api.cache_miss import CacheMiss
@@ -28,6 +27,7 @@ from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient.errors import InvalidRequest
+from kvproto.real_time import monotonic
 
 _FIRST_POLL_S, _LONGEST_POLL_S = 0.01, 0.25
 """The limits of a waiter's pause, which doubles after each poll."""

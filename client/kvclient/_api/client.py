@@ -34,8 +34,8 @@ from kvclient.bounds import BOUNDS, Bounds
 class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
     """A blocking, thread-safe client of one cluster.
 
-    The constructor connects, and waits up to `timeout` for a seed to respond. Close the client with
-    `close` or `with`; a program that is about to exit does not have to.
+    Unless `lazy` is set, the constructor connects, and waits up to `timeout` for a seed to respond.
+    Close the client with `close` or `with`; a program that is about to exit does not have to.
 
     Keyspaces and collections of this client also support `db[key]` (KeyError if the key is absent),
     `db[key] = value`, `del db[key]`, `key in db` and `for key in db`. Every call raises TypeError
@@ -63,6 +63,8 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
             There are none by default, because `local` reads in another region can miss writes.
         consistency: The level of calls that name none: `local`, `global` or `each`. Defaults to
             each keyspace's level.
+        lazy: Whether to connect during the first call and within that call's timeout, so that the
+            application can start while the cluster is down.
 
     Raises:
         Unavailable: No seed responded. The message says what happened with each.
@@ -83,6 +85,7 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
         region: str | None = None,
         failover: Iterable[str] = OMITTED_FAILOVER,
         consistency: str | None = None,
+        lazy: bool = False,
     ) -> None:
         settings = client_settings(
             seeds,
@@ -107,6 +110,8 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
             regions=settings.regions,
         )
         super().__init__(connection, settings.keyspace, own_session)
+        if not lazy:
+            connection.opened(settings.timeout_s)
 
     def __enter__(self) -> Self:
         return self

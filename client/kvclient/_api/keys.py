@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
@@ -39,6 +38,7 @@ from kvclient.errors import MultipleValues, Uncertain, WrongType, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
+from kvproto.real_time import monotonic
 
 DefaultT = TypeVar("DefaultT")
 
@@ -341,9 +341,9 @@ class Keys(Caching, Conditional, Counters, Expiry, ItemAccess):
         name = (id(self._connection), self._name, self._collection, validation.key_bytes(key))
         try:
             with closing(UpdateTurn(name)) as turn:
-                timeout_s, began = validation.timeout_seconds(timeout, math.inf), time.monotonic()
+                timeout_s, began = validation.timeout_seconds(timeout, math.inf), monotonic()
                 turn.wait(timeout_s / 2)
-                left_s = timeout and max(LEAST_S, timeout_s - (time.monotonic() - began))
+                left_s = timeout and max(LEAST_S, timeout_s - (monotonic() - began))
                 return self._connection.finish_steps(steps, left_s, self._session)
         except Uncertain as error:
             unrepeatable(error)

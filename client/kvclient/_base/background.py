@@ -53,18 +53,28 @@ class Signal:
 
 
 class AsyncSignal:
-    """The version of `Signal` for tasks."""
+    """The version of `Signal` for tasks, which may run in different event loops."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
-        self.set = self._event.set
+        self._is_set = False
+        self._waiting_in: asyncio.AbstractEventLoop | None = None
+
+    def set(self) -> None:
+        """Wake the waiting task."""
+        self._is_set = True
+        if self._waiting_in is not None:
+            with suppress(RuntimeError):  # The task has given up, and its loop has been closed.
+                self._waiting_in.call_soon_threadsafe(self._event.set)
 
     async def wait(self, seconds: float) -> bool:
         """Return whether the signal has been set within this time."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._event.wait()
-        return self._event.is_set()
+        self._waiting_in = asyncio.get_running_loop()
+        if not self._is_set:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._event.wait()
+        return self._is_set
 
 
 class Repeater:
@@ -73,11 +83,13 @@ class Repeater:
     Args:
         step: Returns the seconds until its next call, or None to end.
         first_s: The seconds until the first call.
+        name: The thread's name.
     """
 
-    def __init__(self, step: Callable[[], float | None], first_s: float) -> None:
+    def __init__(
+        self, step: Callable[[], float | None], first_s: float, *, name: str = "kvclient lease"
+    ) -> None:
         self._stopped = threading.Event()
-        name = "kvclient lease"
         threading.Thread(target=self._run, args=(step, first_s), name=name, daemon=True).start()
 
     def _run(self, step: Callable[[], float | None], pause_s: float | None) -> None:
@@ -90,7 +102,7 @@ class Repeater:
 
 
 class AsyncRepeater:
-    """Calls a coroutine function repeatedly in a task. The arguments are those of `Repeater`."""
+    """Calls a coroutine function repeatedly in a task. See `Repeater` for the arguments."""
 
     def __init__(
         self, step: Callable[[], Coroutine[Any, Any, float | None]], first_s: float

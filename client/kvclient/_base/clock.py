@@ -16,27 +16,22 @@ See Kulkarni et al., "Logical Physical Clocks" (2014).
 
 from __future__ import annotations
 
-import time
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterable
 
 from kvclient.bounds import BOUNDS, Bounds
+from kvproto.real_time import since_boot
 from kvproto.timestamps import LOGICAL_BITS
 
 _STEP_MS = 1_000
 _A_SECOND = 1000 << LOGICAL_BITS
 
 
-_AWAKE_OR_NOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The id of a system clock that keeps running while the machine is suspended: BOOTTIME on Linux,
-MONOTONIC on macOS.
-"""
-
-
-def slept_s() -> float:
-    """Return the total seconds for which the machine was suspended, which the event loop's clock
-    does not count.
+def slept_s(loop: AbstractEventLoop) -> float:
+    """Return the seconds that an event loop's clock has not counted, because the machine was
+    suspended or a test has frozen that clock.
     """
-    return time.clock_gettime(_AWAKE_OR_NOT) - time.monotonic()
+    return since_boot() - loop.time()
 
 
 def middle_of(times: Iterable[int]) -> int:

@@ -3,7 +3,7 @@
 Invariants:
 
 - A cancelled call leaves no state behind in the client.
-- All keyspace handles, views and sessions of a client share one connection.
+- All keyspace handles, views and sessions of a client share one connection in each event loop.
 - A forked child opens its own connection and leaves the parent's alone.
 - A value that is stored in parts reaches the caller whole (see `large_values`).
 """
@@ -12,8 +12,11 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import threading
 import weakref
 from collections.abc import AsyncIterator, Iterable
+from dataclasses import dataclass, field
+from functools import partial
 
 from kvclient._base.forks import in_this_process, leave, notice_fork, survive
 from kvclient._calls import large_values, responses, validation
@@ -32,6 +35,24 @@ from kvclient._transport.loop_thread import CLOSED
 from kvclient.bounds import Bounds
 from kvclient.results import Metrics
 from kvproto.tls import TLS
+
+
+@dataclass(slots=True)
+class _LoopState:
+    """The part of a client that belongs to one event loop."""
+
+    connector: Connector
+    batches: SharedBatchState = field(default_factory=SharedBatchState)
+    cleanups: AsyncCleanups = field(default_factory=AsyncCleanups)
+    is_entered: bool = False
+
+
+_LoopStates = dict[asyncio.AbstractEventLoop | None, _LoopState]
+
+
+def _lose(states: _LoopStates) -> None:
+    for state in states.values():
+        state.connector.lose()
 
 
 class AsyncConnection(AsyncConnectionBase):
@@ -54,54 +75,68 @@ class AsyncConnection(AsyncConnectionBase):
         self._seeds = seeds
         self._session = session
         self._names: responses.AckNames | None = None
+        self._is_closed = False
         self._reset()
         survive(self)
 
     def _reset(self) -> None:
         """Reset to the unconnected state."""
-        self._connecting = Connector(
-            self._seeds,
-            session=self._session,
-            bounds=self.bounds,
-            default_s=self.timeout_s,
-            tls=self._tls,
-            regions=self._regions,
-        )
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._shared = SharedBatchState()
+        self._states: _LoopStates = {}
+        self._lock = threading.RLock()
+        """Guards changes of `_states` and `_is_closed`, because each loop can have a thread."""
+        self._latest: ClusterConnection | None = None
         self.claim_cursors = ClaimCursors()
-        self.cleanups = AsyncCleanups()
-        self._finalizer = weakref.finalize(self, in_this_process(self._connecting.lose))
+        self._finalizer = weakref.finalize(self, in_this_process(partial(_lose, self._states)))
         self._finalizer.atexit = False
 
     def renew(self) -> None:
-        """In a forked child, drop the parent's connection. The next call reconnects in the child's
-        event loop.
-        """
-        was_closed = self._connecting.is_closed
-        leave(self._connecting, self.cleanups)
-        self._start_over()
-        self._connecting.is_closed = was_closed
-
-    def reopen(self) -> None:
-        """Let a closed client connect again."""
-        notice_fork()
-        if self._connecting.is_closed:
-            self._start_over()
-
-    def _start_over(self) -> None:
+        """In a forked child, drop the parent's connections. The next call reconnects."""
+        leave(self._states, self._latest)
         self._finalizer.detach()
         self._reset()
+
+    def _state(self) -> _LoopState:
+        """Return the state of the running loop. Creating it drops those of closed loops."""
+        loop = asyncio.get_running_loop()
+        with self._lock:
+            state = self._states.get(loop)
+            if state is None or (state.connector.is_closed and not self._is_closed):
+                for ended in [each for each in self._states if each and each.is_closed()]:
+                    del self._states[ended]
+                connector = Connector(
+                    self._seeds,
+                    session=self._session,
+                    bounds=self.bounds,
+                    default_s=self.timeout_s,
+                    tls=self._tls,
+                    regions=self._regions,
+                )
+                connector.is_closed = self._is_closed
+                state = self._states[loop] = _LoopState(connector)
+            return state
+
+    def enter(self) -> None:
+        """Begin an `async with` block, which lets a closed client connect again."""
+        notice_fork()
+        with self._lock:
+            self._is_closed = False
+            self._state().is_entered = True
 
     @property
     def is_closed(self) -> bool:
         """Whether the client has been closed."""
-        return self._connecting.is_closed
+        return self._is_closed
+
+    @property
+    def cleanups(self) -> AsyncCleanups:
+        """The cleanup tasks of the running loop."""
+        return self._state().cleanups
 
     @property
     def cluster(self) -> ClusterConnection | None:
-        """The cluster connection, or None before the client has connected."""
-        return self._connecting.cluster
+        """The running loop's cluster connection, or else the latest one, if there is any."""
+        state = self._states.get(asyncio._get_running_loop())  # noqa: SLF001
+        return (state.connector.cluster if state else None) or self._latest
 
     @property
     def topology(self) -> Topology:
@@ -146,22 +181,42 @@ class AsyncConnection(AsyncConnectionBase):
     def wall_ms(self) -> int:
         """Return the cluster's wall-clock time in ms since 1970. The client must be connected."""
         assert self.cluster is not None
-        return self.cluster.engine.clock.wall_ms(asyncio.get_running_loop().time())
+        return self.cluster.engine.clock.wall_ms(self.cluster.closed.get_loop().time())
 
     def responder_ms(self) -> int:
         """Like `wall_ms`, but trust the latest response if the nodes' clocks have stepped."""
         assert self.cluster is not None
         return self.wall_ms() + self.cluster.engine.clock.unconfirmed_step_ms
 
-    async def close(self) -> None:
-        """Disconnect, if connected. Raises RuntimeError if called from another event loop."""
+    async def close(self, *, spares_entered: bool = False) -> None:
+        """Disconnect in all event loops, and wait until the running one has done so.
+
+        With `spares_entered`, only this loop disconnects while another is inside `async with`.
+        """
         notice_fork()
-        await self.cleanups.close(self._connecting.close, self.timeout_s)
+        own = self._state()
+
+        async def disconnect() -> None:
+            with self._lock:
+                own.is_entered = False
+                others = [
+                    state
+                    for loop, state in self._states.items()
+                    if state is not own and loop and not loop.is_closed()
+                ]
+                if not (spares_entered and any(state.is_entered for state in others)):
+                    self._is_closed = True
+                    for state in others:
+                        state.is_entered = False
+                        state.connector.close_soon()
+            await own.connector.close()
+
+        await own.cleanups.close(disconnect, self.timeout_s)
 
     @property
     def names(self) -> responses.AckNames:
         """The cache that decodes which nodes acknowledged a write, for the current topology."""
-        names, cluster = self._names, self._connecting.cluster
+        names, cluster = self._names, self.cluster
         if names is None or cluster is None or names.topology is not cluster.engine.router.topology:
             names = self._names = responses.AckNames(self.topology, self.bounds)
         return names
@@ -186,11 +241,10 @@ class AsyncConnection(AsyncConnectionBase):
             timeout_s = validation.timeout_seconds(timeout, timeout_s)
         loop = asyncio.get_running_loop()
         operation.deadline = loop.time() + timeout_s
-        is_closed = self._connecting.is_closed
-        if self._loop is not loop or is_closed:
-            await self.connected(timeout_s)
-        cluster = self._connecting.cluster
-        assert cluster is not None
+        state = self._states.get(loop)
+        cluster = None if state is None or state.connector.is_closed else state.connector.cluster
+        if cluster is None:
+            cluster, _ = await self.connected(timeout_s)
         if session is not None and not session.is_bound:
             cluster.bind(session)
         operation.session = session
@@ -220,7 +274,7 @@ class AsyncConnection(AsyncConnectionBase):
             cluster,
             loop,
             session=session,
-            shared=self._shared,
+            shared=self._state().batches,
             bounds=self.bounds,
             timeout_s=timeout_s,
             ends_at=None if timeout is None else loop.time() + left_s,
@@ -242,15 +296,12 @@ class AsyncConnection(AsyncConnectionBase):
 
         Raises:
             Unavailable: No seed responded in time.
-            RuntimeError: The client is closed or belongs to another event loop that is open.
+            RuntimeError: The client is closed.
         """
         notice_fork()
-        if self._connecting.is_closed:
+        if self._is_closed:
             raise RuntimeError(CLOSED)
-        if self._connecting.has_outlived_its_loop:
-            self._start_over()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        cluster = await self._connecting.until(deadline)
-        self._loop = loop
+        cluster = self._latest = await self._state().connector.until(deadline)
         return cluster, max(LEAST_S, deadline - loop.time())

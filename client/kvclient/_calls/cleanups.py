@@ -21,7 +21,7 @@ class Cleanups:
 
 
 class AsyncCleanups:
-    """The cleanup tasks of one connection."""
+    """The cleanup tasks of one connection in one event loop."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
@@ -41,8 +41,7 @@ class AsyncCleanups:
         Both steps happen even if the caller is cancelled. Disconnecting fails the requests of the
         remaining cleanups, which ends them.
         """
-        loop = asyncio.get_running_loop()
-        running = [task for task in self._tasks if task.get_loop() is loop]
+        running = list(self._tasks)
 
         async def wait_and_disconnect() -> None:
             try:

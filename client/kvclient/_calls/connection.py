@@ -5,20 +5,21 @@ Invariants:
 - A call returns or raises, even if the background thread has ended or is stuck.
 - Closing is silent and idempotent, and happens automatically when the client is garbage-collected.
 - A program can use its clients until it exits, and does not have to close them.
-- In a forked child, the first call opens a new connection.
+- A call connects if its process has no connection yet, as in a forked child.
 - A value that is stored in parts reaches the caller whole (see `large_values`).
 """
 
 from __future__ import annotations
 
+import os
 import threading
-import time
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 
 from kvclient._base.forks import in_this_process, leave, notice_fork, survive
+from kvclient._base.threads import Waiter
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.claim_cursors import ClaimCursors
@@ -33,10 +34,11 @@ from kvclient._sessions.session import Session
 from kvclient._transport import loop_thread
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.connector import connect, too_late
-from kvclient._transport.loop_thread import CLOSE_S, CLOSED, LoopThread, Waiter
+from kvclient._transport.loop_thread import CLOSE_S, CLOSED, LoopThread
 from kvclient.bounds import Bounds
 from kvclient.errors import Unavailable
 from kvclient.results import Metrics
+from kvproto.real_time import monotonic
 from kvproto.tls import TLS
 
 
@@ -44,7 +46,10 @@ class Connection(ConnectionBase):
     """The connection that a Client shares with its keyspace handles, views and sessions."""
 
     thread: LoopThread
-    cluster: ClusterConnection
+    cluster: ClusterConnection | None = None
+    """None until the client has connected."""
+    _closer: weakref.finalize[[], Connection] | None = None
+    """Closes the connection. It is None while this process has none."""
 
     def __init__(
         self,
@@ -66,32 +71,34 @@ class Connection(ConnectionBase):
         self._shared = SharedBatchState()
         self.claim_cursors = ClaimCursors()
         self.cleanups = Cleanups()
-        self._is_inherited = False
-        """Whether this process inherited the connection through a fork, and so must reconnect."""
-        self._connecting = threading.Lock()
-        self._connect(timeout_s)
+        self._is_closed = False
+        self._connecting: dict[int, threading.Lock] = {}
+        """A lock for each process id. It is created on first use, because gevent may patch a
+        worker after the fork, and an older lock would block all greenlets.
+        """
         survive(self)
 
     def close(self) -> None:
         """Disconnect. Idempotent."""
         notice_fork()
-        self._is_inherited = False
-        self._closer()
+        self._is_closed = True
+        closer, self._closer = self._closer, None
+        if closer is not None:
+            closer()
 
     def renew(self) -> None:
         """In a forked child, drop the parent's connection. The next call reconnects."""
-        if self._closer.alive:
-            self._is_inherited = True
+        if self._closer is not None:
             leave(self.thread, self.cluster)
             self._closer.detach()
-        self._connecting = threading.Lock()
+            self._closer = None
         self._shared = SharedBatchState()
         self.claim_cursors = ClaimCursors()
 
     @property
     def is_closed(self) -> bool:
         """Whether the client has been closed."""
-        return not (self._closer.alive or self._is_inherited)
+        return self._is_closed
 
     def require_open(self) -> None:
         """Raise RuntimeError if the client is closed."""
@@ -99,28 +106,30 @@ class Connection(ConnectionBase):
             raise RuntimeError(CLOSED)
 
     def opened(self, timeout_s: float) -> float:
-        """Reconnect if this process is a forked child, and return the seconds left of `timeout_s`.
+        """Connect if necessary, and return the seconds left of `timeout_s`.
 
         Raises:
             Unavailable: No seed responded in time.
             RuntimeError: The client is closed.
         """
         notice_fork()
-        if self._is_inherited:
-            timeout_s = self._connect_in_child(timeout_s)
+        if self._closer is None and not self._is_closed:
+            timeout_s = self._connect_once(timeout_s)
         self.require_open()
         return timeout_s
 
-    def _connect_in_child(self, timeout_s: float) -> float:
-        deadline = time.monotonic() + timeout_s
-        if not self._connecting.acquire(timeout=timeout_s):
+    def _connect_once(self, timeout_s: float) -> float:
+        deadline = monotonic() + timeout_s
+        connecting = self._connecting.setdefault(os.getpid(), threading.Lock())
+        if not connecting.acquire(timeout=timeout_s):
             raise too_late(self._seeds, timeout_s)
         try:
-            if self._is_inherited:  # Check again: another thread may have just connected.
-                self._connect(max(LEAST_S, deadline - time.monotonic()))
+            # Check again: another thread may have just connected.
+            if self._closer is None and not self._is_closed:
+                self._connect(max(LEAST_S, deadline - monotonic()))
         finally:
-            self._connecting.release()
-        return max(LEAST_S, deadline - time.monotonic())
+            connecting.release()
+        return max(LEAST_S, deadline - monotonic())
 
     def _connect(self, timeout_s: float) -> None:
         thread = loop_thread.acquire()
@@ -141,62 +150,73 @@ class Connection(ConnectionBase):
             loop_thread.release(thread)
             raise
         self.thread, self.cluster = thread, cluster
-        self._closer = weakref.finalize(self, in_this_process(partial(_close, thread, cluster)))
+        closer = weakref.finalize(self, in_this_process(partial(_close, thread, cluster)))
         # Do not close at exit: a later atexit handler may still use the client.
-        self._closer.atexit = False
-        self._is_inherited = False
+        closer.atexit = False
+        self._closer = closer
+        if self._is_closed:  # Another thread has closed the client meanwhile.
+            self.close()
+
+    @property
+    def _connected(self) -> ClusterConnection:
+        """The cluster connection, which is opened if the client has never had one."""
+        if self.cluster is None:
+            self.opened(self.timeout_s)
+        assert self.cluster is not None
+        return self.cluster
 
     @property
     def topology(self) -> Topology:
         """The current topology."""
-        return self.cluster.topology
+        return self._connected.topology
 
     @property
     def region(self) -> str:
         """The region in use."""
-        return self.cluster.engine.router.region
+        return self._connected.engine.router.region
 
     @property
     def metrics(self) -> Metrics:
         """The client's metrics, such as its numbers of operations and retries."""
-        return self.cluster.engine.metrics
+        return self.cluster.engine.metrics if self.cluster else Metrics()
 
     def new_session(self, token: str | None) -> Session:
-        """Return a new or resumed session that is bound to this cluster."""
+        """Return a new or resumed session, which is bound to this cluster once it is known."""
         self.require_open()
         session = Session(token, bounds=self.bounds)
-        self.cluster.bind(session)
+        if self.cluster is not None:
+            self.cluster.bind(session)
         return session
 
     def _run(self, work: Work[ResultT], timeout_s: float) -> ResultT:
         left_s = self.opened(timeout_s)
-        return self.thread.call(work(self.cluster, left_s), left_s)
+        return self.thread.call(work(self._connected, left_s), left_s)
 
     def _now(self) -> float:
-        return time.monotonic()
+        return monotonic()
 
     def _loop_time(self) -> float:
-        return self.thread.loop.time()
+        return monotonic()
 
     @property
     def max_skew_ms(self) -> int:
         """The cluster's `max_skew_ms`."""
-        return self.cluster.engine.clock.max_skew_ms
+        return self._connected.engine.clock.max_skew_ms
 
     def wall_ms(self) -> int:
         """Return the cluster's wall-clock time in ms since 1970."""
-        return self.cluster.engine.clock.wall_ms(self.thread.loop.time())
+        return self._connected.engine.clock.wall_ms(monotonic())
 
     def responder_ms(self) -> int:
         """Like `wall_ms`, but trust the latest response if the nodes' clocks have stepped."""
-        return self.wall_ms() + self.cluster.engine.clock.unconfirmed_step_ms
+        return self.wall_ms() + self._connected.engine.clock.unconfirmed_step_ms
 
     @property
     def names(self) -> responses.AckNames:
         """The cache that decodes which nodes acknowledged a write, for the current topology."""
-        names = self._names
-        if names is None or names.topology is not self.cluster.engine.router.topology:
-            names = self._names = responses.AckNames(self.cluster.topology, self.bounds)
+        names, cluster = self._names, self.cluster
+        if names is None or cluster is None or names.topology is not cluster.engine.router.topology:
+            names = self._names = responses.AckNames(self._connected.topology, self.bounds)
         return names
 
     def finish(
@@ -218,9 +238,12 @@ class Connection(ConnectionBase):
         if timeout is not None:
             timeout_s = validation.timeout_seconds(timeout, timeout_s)
         notice_fork()
-        if not self._closer.alive:  # The client was closed, or inherited through a fork.
+        if self._closer is None:
             timeout_s = self.opened(timeout_s)
         thread, cluster = self.thread, self.cluster
+        assert cluster is not None
+        if session is not None and not session.is_bound:
+            cluster.bind(session)
         operation.session = session
         operation.waiter = waiter = Waiter()
         operation.deadline = thread.loop.time() + timeout_s
@@ -241,9 +264,11 @@ class Connection(ConnectionBase):
         timeout_s = self.opened(validation.timeout_seconds(timeout, self.timeout_s))
         thread, loop = self.thread, self.thread.loop
         thread.require_other()
+        if session is not None and not session.is_bound:
+            self._connected.bind(session)
         ends_at = None if timeout is None else loop.time() + timeout_s
         batch = Batch(
-            self.cluster,
+            self._connected,
             loop,
             session=session,
             shared=self._shared,

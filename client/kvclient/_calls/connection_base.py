@@ -17,6 +17,7 @@ from kvclient._calls.read_ahead import ReadAhead, fetch_page
 from kvclient._calls.update_loop import ResultT, Steps, backoff_s, is_crowded_out
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
+from kvclient._routing.regions import RegionOptions
 from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
@@ -36,6 +37,18 @@ OPTIONAL_SHARE = 0.25
 """The share of a call's remaining time that an optional step may take."""
 
 
+def _unless_replaced(
+    work: Work[ResultT], cluster: ClusterConnection, left_s: float
+) -> Coroutine[Any, Any, ResultT]:
+    if cluster.rejection.why:
+        cluster.rejection.require_same_cluster()
+    return work(cluster, left_s)
+
+
+def _recreate(kind: type[Any], seeds: tuple[str, ...], settings: dict[str, Any]) -> Any:
+    return kind(seeds, **settings)
+
+
 class ConnectionBase(ForkAware, ABC):
     """Base class of Connection, with the logic that is the same for blocking and asyncio
     calls.
@@ -45,6 +58,19 @@ class ConnectionBase(ForkAware, ABC):
     bounds: Bounds
     _seeds: tuple[str, ...]
     _tls: TLS | None
+    _session: Session | None
+    _regions: RegionOptions
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Only the settings and the session are pickled. The copy connects on first use.
+        settings = {
+            "timeout_s": self.timeout_s,
+            "session": self._session,
+            "bounds": self.bounds,
+            "tls": self._tls,
+            "regions": self._regions,
+        }
+        return _recreate, (type(self), self._seeds, settings)
 
     @property
     @abstractmethod
@@ -95,14 +121,20 @@ class ConnectionBase(ForkAware, ABC):
         """Return the time of the connection's event loop, on which deadlines are based."""
 
     def call(
-        self, work: Work[ResultT], timeout: float | None, *, default_s: float | None = None
+        self,
+        work: Work[ResultT],
+        timeout: float | None,
+        *,
+        default_s: float | None = None,
+        is_status: bool = False,
     ) -> ResultT:
         """Validate a timeout, run `work` with the time that remains, and return its result.
 
-        If `timeout` is None, `default_s` applies, or else the client's timeout.
+        If `timeout` is None, `default_s` applies, or else the client's timeout. Only a request
+        with `is_status` still runs after the cluster was replaced.
         """
         timeout_s = validation.timeout_seconds(timeout, default_s or self.timeout_s)
-        return self._run(work, timeout_s)
+        return self._run(work if is_status else partial(_unless_replaced, work), timeout_s)
 
     def finish_steps(
         self,

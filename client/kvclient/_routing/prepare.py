@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from weakref import WeakKeyDictionary
 
 from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt
@@ -44,8 +45,9 @@ class OperationPreparer:
         self._clock = clock
         self._random_bytes = random_bytes
         self._write_ids = WriteIds(random_bytes)
-        if session is not None:
-            session.write_ids = self._write_ids
+        self._session = session
+        self._ids_of_others: WeakKeyDictionary[Session, WriteIds] = WeakKeyDictionary()
+        """A generator follows one clock, so connections that share a session do not share it."""
 
     def prepare(self, operation: Operation, session: Session | None, now: float) -> None:
         """Prepare one operation. `session` is used if the operation has none of its own."""
@@ -119,11 +121,11 @@ class OperationPreparer:
 
     def ids_of(self, session: Session | None) -> WriteIds:
         """Return a session's write id generator. Write ids are ordered only within one session."""
-        if session is None:
+        if session is None or session is self._session:
             return self._write_ids
-        if session.write_ids is None:
-            session.write_ids = WriteIds(self._random_bytes)
-        return session.write_ids
+        if (ids := self._ids_of_others.get(session)) is None:
+            ids = self._ids_of_others[session] = WriteIds(self._random_bytes)
+        return ids
 
     def set_expiry(self, operation: Operation, now: float) -> None:
         """Set a write's expiry time from its own TTL or from the keyspace's default TTL.

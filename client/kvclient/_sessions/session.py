@@ -23,10 +23,11 @@ See Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (19
 from __future__ import annotations
 
 import struct
-import threading
 import zlib
+from _thread import RLock
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from functools import partial
 from struct import Struct
 from typing import NamedTuple
 
@@ -41,7 +42,6 @@ from kvclient._sessions.tokens import (
     encoded,
     size_of,
 )
-from kvclient._sessions.write_ids import WriteIds
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import InvalidRequest
 from kvproto.token import partition_of, token
@@ -159,12 +159,10 @@ class Session(ForkAware):
         self.cluster_id = b""
         self.is_bound = False
         """Whether the session has been bound to a cluster."""
-        self.write_ids: WriteIds | None = None
-        """The generator of the session's write ids. The engine sets it at the first write."""
         self._bounds = bounds
-        self._lock = threading.RLock()
+        self._lock = RLock()
         """The lock is reentrant, because a fork takes it too, and a program may fork in a `__del__`
-        that runs while it is held.
+        that runs while it is held. It is native even under gevent, as the loop thread is.
         """
         self._partition_bits = 0
         self._entries: OrderedDict[tuple[str, Name], _Entry] = OrderedDict()
@@ -175,6 +173,9 @@ class Session(ForkAware):
             self._resume(token)
         survive(self)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return partial(Session, bounds=self._bounds), (self.export() if self.cluster_id else None,)
+
     def pause(self) -> None:
         """Lock the session before a fork."""
         self._lock.acquire()
@@ -184,11 +185,8 @@ class Session(ForkAware):
         self._lock.release()
 
     def renew(self) -> None:
-        """Reset the lock and the write ids in a forked child, which must not reuse the parent's
-        ids.
-        """
-        self._lock = threading.RLock()
-        self.write_ids = None
+        """Replace the lock in a forked child."""
+        self._lock = RLock()
 
     def bind(self, cluster_id: bytes, partition_bits: int) -> None:
         """Bind the session to a cluster.

@@ -1,4 +1,4 @@
-"""Fails operations quickly when the cluster rejects the client's credentials.
+"""Fails operations quickly when the nodes reject the client's credentials or its cluster id.
 
 Once a node has rejected the client and no node accepts it, pending operations fail at once with
 that error instead of waiting for their deadlines. A write that is in flight, or may have been
@@ -10,7 +10,12 @@ from __future__ import annotations
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState
 from kvclient._routing.retry import is_in_doubt, is_in_flight
-from kvclient.errors import KVError, Unauthenticated
+from kvclient.errors import ClusterReplaced, KVError, Unauthenticated
+
+REPLACED = (
+    "the client's cluster is gone, and a node at its addresses belongs to another cluster; if the "
+    "cluster was deleted and created again, create a new client"
+)
 
 
 class Rejection:
@@ -29,11 +34,26 @@ class Rejection:
         self.why, self._kind = why, kind
         self.fail_pending()
 
+    def on_replaced(self) -> None:
+        """Record that another cluster has taken the place of the client's."""
+        self.refused(REPLACED, ClusterReplaced)
+
+    def on_found(self) -> None:
+        """Record that a node of the client's own cluster has responded."""
+        if self.why == REPLACED:
+            self.why = ""
+
+    def require_same_cluster(self) -> None:
+        """Raise ClusterReplaced if another cluster has taken the place of the client's."""
+        if self.why == REPLACED:
+            raise ClusterReplaced(REPLACED)
+
     def fail_pending(self) -> None:
         """Fail the pending operations if the client was rejected and no node is ready."""
         if not self.why:
             return
-        if any(
+        # A new stream counts as ready until the other cluster has refused it.
+        if self.why != REPLACED and any(
             connection.state is ConnectionState.READY for connection in self._engine.connections
         ):
             self.why = ""

@@ -143,7 +143,7 @@ class BulkStream:
                         epoch=self._router.epoch,
                         keyspace_epoch=self._router.keyspace_epoch,
                         now=now,
-                        slept_s=slept_s(),
+                        slept_s=slept_s(self._loop),
                         connection=self._connection,
                     )
                     progress.record(frame)

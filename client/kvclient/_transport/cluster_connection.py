@@ -26,7 +26,7 @@ from kvclient._routing.operation import NodeConnection, Operation
 from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions, own_region
 from kvclient._routing.router import Member, Topology
 from kvclient._sessions.session import Session
-from kvclient._transport.auth_check import Rejection
+from kvclient._transport.auth_check import REPLACED, Rejection
 from kvclient._transport.call_methods import COMMANDS, FEEDS, SCANS
 from kvclient._transport.call_streams import CallStreams
 from kvclient._transport.conflict_merge import merged_conflicts
@@ -37,7 +37,7 @@ from kvclient._transport.region_monitor import RegionMonitor
 from kvclient._transport.topology_codec import as_reached, status_of, topology_of
 from kvclient._transport.unary import Request, UnaryCaller, first_answer
 from kvclient.bounds import BOUNDS, Bounds
-from kvclient.errors import Unavailable
+from kvclient.errors import ClusterReplaced, Unavailable
 from kvclient.results import Conflict, Status
 from kvproto import kv_pb2 as pb
 from kvproto.fan_out import wait_unless_down
@@ -100,7 +100,7 @@ class ClusterConnection:
             suspect=self._on_suspected,
             poll_hints=self._start_hint_poll,
             on_loss=self._on_loss,
-            slept_s=slept_s,
+            slept_s=partial(slept_s, self._loop),
             bounds=bounds,
         )
         self.rejection = Rejection(self.engine)
@@ -267,6 +267,8 @@ class ClusterConnection:
 
     def _install(self, topology: Topology) -> None:
         if (session := self.engine.session) is not None:
+            if session.is_bound and session.cluster_id != topology.cluster_id:
+                raise ClusterReplaced(REPLACED)  # The client connects again, as after a fork.
             self.bind(session, topology)
         self.unary.cluster_id = self.commands.cluster_id = topology.cluster_id
         old, self._streams = self._streams, {}

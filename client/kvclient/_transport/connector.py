@@ -4,7 +4,6 @@ time.
 Invariants:
 - No caller waits beyond its own deadline.
 - An attempt is cancelled when no caller waits for it any more.
-- The connection belongs to the event loop that used it first.
 - After `close` there is no connection, and none is opened later.
 - The connection of a client that is garbage-collected is closed too.
 """
@@ -12,8 +11,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import threading
 import warnings
+from contextlib import suppress
 
 from kvclient._routing.regions import NO_REGION_OPTIONS, RegionOptions
 from kvclient._routing.retry import WAS_CLOSED
@@ -23,7 +22,6 @@ from kvclient.bounds import Bounds
 from kvclient.errors import Reply, Unavailable
 from kvproto.tls import TLS
 
-OTHER_LOOP = "this client belongs to another event loop; create one client per event loop"
 LOST = (
     "an AsyncClient was garbage-collected without being closed: use `async with`, or await close()"
 )
@@ -55,7 +53,7 @@ async def connect(
 
 
 class Connector:
-    """Opens the connection of an AsyncClient on first use.
+    """Opens the connection of an AsyncClient in one event loop, on first use.
 
     Args:
         default_s: The client's default timeout. While any caller waits, an attempt lasts at least
@@ -80,18 +78,9 @@ class Connector:
         self._bounds = bounds
         self._default_s = default_s
         self._attempt: asyncio.Task[None] | None = None
-        self._beginning = threading.Lock()
-        """Guards the start of a connection attempt, which event loops in several threads may race
-        for.
-        """
         self._ends_at = 0.0
         self._waiting = 0
         self.is_closed = False
-
-    @property
-    def has_outlived_its_loop(self) -> bool:
-        """Whether the connection's event loop has been closed."""
-        return (home := self._home()) is not None and home.is_closed()
 
     async def until(self, deadline: float) -> ClusterConnection:
         """Return the connection, waiting until `deadline` for it to open.
@@ -99,7 +88,6 @@ class Connector:
         Raises:
             Unavailable: The deadline passed, or the client is closed.
             KVError: Any other error of `connect`.
-            RuntimeError: The client belongs to another event loop.
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -113,20 +101,10 @@ class Connector:
             error = attempt.exception()
             if error is not None and not ends_at <= loop.time() < deadline:
                 raise error
-        self._require_own(loop)
         return self.cluster
 
     async def close(self) -> None:
-        """Disconnect, and prevent later connections. Idempotent.
-
-        Raises:
-            RuntimeError: The client belongs to another event loop, which is still open.
-        """
-        home = self._home()
-        if home is None or home.is_closed():
-            self.is_closed = True
-            return
-        self._require_own(asyncio.get_running_loop())
+        """Disconnect, and prevent later connections. Idempotent."""
         self.is_closed = True
         if self._attempt is not None:
             self._attempt.cancel()
@@ -134,44 +112,43 @@ class Connector:
         if self.cluster is not None:
             await self.cluster.close()
 
+    def close_soon(self) -> None:
+        """Like `close`, but safe in any thread, and without waiting."""
+        self.is_closed = True
+        if (attempt := self._attempt) is not None:
+            with suppress(RuntimeError):  # The loop has been closed, and the connection with it.
+                attempt.get_loop().call_soon_threadsafe(self._stop, attempt)
+
+    def _stop(self, attempt: asyncio.Task[None]) -> None:
+        attempt.cancel()
+        if self.cluster is not None:
+            self.cluster.stop()
+
     def lose(self) -> None:
         """Disconnect a client that was garbage-collected without being closed. Safe in any
         thread.
         """
-        cluster, home = self.cluster, self._home()
-        if cluster is None or cluster.is_closed or home is None or home.is_closed():
+        cluster, attempt = self.cluster, self._attempt
+        if cluster is None or self.is_closed or attempt is None or attempt.get_loop().is_closed():
             return
-        home.call_soon_threadsafe(cluster.stop)
+        self.close_soon()
         warnings.warn(LOST, ResourceWarning, stacklevel=2)
 
     def _require_open(self) -> None:
         if self.is_closed:
             raise Unavailable(WAS_CLOSED)
 
-    def _home(self) -> asyncio.AbstractEventLoop | None:
-        """Return the event loop that owns the connection or the running attempt, if any."""
-        attempt = self._attempt
-        if attempt is None or (attempt.done() and self.cluster is None):
-            return None
-        return attempt.get_loop()
-
-    def _require_own(self, loop: asyncio.AbstractEventLoop) -> None:
-        if self._home() not in (None, loop):
-            raise RuntimeError(OTHER_LOOP)
-
     def _in_flight(self, deadline: float) -> tuple[asyncio.Task[None], float]:
         """Return the running connection attempt and its deadline. Start an attempt if there is
         none.
         """
         loop = asyncio.get_running_loop()
-        with self._beginning:
-            self._require_own(loop)
-            if self._attempt is None or self._attempt.done():
-                self._ends_at = max(deadline, loop.time() + self._default_s)
-                self._attempt = loop.create_task(self._connect(self._ends_at - loop.time()))
-                # Retrieve the exception, so that asyncio does not log it if no caller is left.
-                self._attempt.add_done_callback(lambda task: task.cancelled() or task.exception())
-            return self._attempt, self._ends_at
+        if self._attempt is None or self._attempt.done():
+            self._ends_at = max(deadline, loop.time() + self._default_s)
+            self._attempt = loop.create_task(self._connect(self._ends_at - loop.time()))
+            # Retrieve the exception, so that asyncio does not log it if no caller is left.
+            self._attempt.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return self._attempt, self._ends_at
 
     async def _connect(self, timeout_s: float) -> None:
         self.cluster = await connect(

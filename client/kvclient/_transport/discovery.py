@@ -10,6 +10,8 @@ Invariants:
 - Nothing is polled while a stream to the client's region is open and no node seems to lag.
 - An older topology is applied only if no node that responds has reached the client's epoch. All its
   members must confirm that, or else a majority of them for `MAJORITY_S`.
+- The cluster counts as replaced only if none of its nodes responds, and another cluster responds at
+  all seeds or at most members' addresses. The search goes on, because the cluster may return.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from typing import Any, Protocol
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient._routing.router import Topology
+from kvclient._transport.auth_check import Rejection
 from kvclient._transport.topology_codec import as_reached
 from kvclient._transport.unary import UnaryCaller, first_answer
 from kvclient.bounds import Bounds
@@ -45,6 +48,7 @@ class DiscoveredCluster(Protocol):
     bounds: Bounds
     engine: Engine
     unary: UnaryCaller
+    rejection: Rejection
     closed: asyncio.Future[None]
 
     @property
@@ -132,15 +136,31 @@ class Discovery:
 
     async def _fetch_from_any(self, timeout_s: float) -> None:
         cluster = self._cluster
-        with suppress(KVError):  # The application's calls report that no node can be reached.
+        foreign: set[str] = set()
+
+        async def fetch(address: str, left_s: float) -> pb.Topology:
+            try:
+                return await self._fetch(address, left_s)
+            except StreamEnded as ended:
+                if "another cluster" in ended.status.details:
+                    foreign.add(address)
+                raise
+
+        try:
             found = await first_answer(
                 self.addresses,
-                self._fetch,
+                fetch,
                 timeout_s,
                 closed=cluster.closed,
                 stagger_s=cluster.bounds.seed_stagger_ms / 1000,
                 pauses_s=None,
             )
+        except KVError:  # The application's calls report that no node can be reached.
+            members = {each.address for each in cluster.topology.members}
+            if foreign.issuperset(cluster.seeds) or 2 * len(foreign & members) > len(members):
+                cluster.rejection.on_replaced()
+        else:
+            cluster.rejection.on_found()
             cluster.on_topology(found)
 
     async def _fetch_from_all(self, addresses: Iterable[str]) -> dict[str, pb.Topology]:

@@ -24,12 +24,16 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Generic, TypeVar
 
 from kvclient._base.forks import ForkAware, leave, notice_fork, survive
+from kvclient._base.threads import Waiter
 from kvclient.errors import KVError, Timeout, Uncertain
+from kvproto.native import native_lock, native_selector, start_native_thread
+from kvproto.real_time import monotonic
 
 T = TypeVar("T")
 
@@ -65,26 +69,30 @@ def _stuck(*, may_write: bool) -> KVError:
     return error
 
 
-class Waiter:
-    """Lets a calling thread block until the loop thread has a result."""
+class _RealTimeLoop(asyncio.SelectorEventLoop):
+    """An event loop whose timers fire even while a test has frozen time."""
 
-    __slots__ = ("_lock",)
+    time = staticmethod(monotonic)
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._lock.acquire()
 
-    def done(self) -> bool:
-        """Return False: the caller never stops waiting early."""
-        return False
+class _Call(Generic[T]):
+    """A coroutine that runs in the loop, with the context variables of the waiting caller."""
 
-    def set_result(self, result: Any, /) -> None:
-        """Wake the caller."""
-        self._lock.release()
+    task: asyncio.Task[T]
 
-    def wait(self, timeout_s: float) -> bool:
-        """Block until woken or until the timeout. Return True if woken."""
-        return self._lock.acquire(timeout=timeout_s)
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self._work, self._context, self.waiter = work, copy_context(), Waiter()
+
+    def begin(self) -> None:
+        self.task = asyncio.create_task(self._work, context=self._context)
+        self.task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        self.task.cancel()
+
+    def _on_done(self, task: asyncio.Task[T]) -> None:
+        # Retrieve the exception, so that asyncio does not log it if the caller has left.
+        self.waiter.set_result(task.cancelled() or task.exception())
 
 
 class _Process(ForkAware):
@@ -115,7 +123,6 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.users = 0
-        self.loop = asyncio.new_event_loop()
         self._submitted: deque[Callable[[], object]] = deque()
         self._drained = 0
         """The number of times that the loop has started to run the queue of submitted actions."""
@@ -124,16 +131,25 @@ class LoopThread:
         `_drained` is lower, the loop need not be woken again.
         """
         self._has_ended = False
+        self._ident: int | None = None
+        """The thread's identifier while it runs. A later thread may get the same one."""
+        self._failure: Exception | None = None
+        self._starting = native_lock()
+        self._starting.acquire()
+        self._join = start_native_thread(self._run, "kvclient")
+        self._starting.acquire()
+        if self._failure is not None:
+            raise self._failure
+
+    def _open(self) -> None:
+        """Create the loop in its own thread, to which gevent ties its sockets."""
+        self.loop: asyncio.AbstractEventLoop = _RealTimeLoop(native_selector())
         # A socket pair of our own wakes the loop. `call_soon_threadsafe` would also allocate a
         # handle, copy the context and make one more system call for each wake-up.
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
         self.loop.add_reader(self._wake_reader, self._on_wake_up)
-        self._ident: int | None = None
-        """The thread's identifier while it runs. A later thread may get the same one."""
-        self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
-        self._thread.start()
 
     def post(self, action: Callable[[], object]) -> None:
         """Schedule an action in the loop without blocking. Actions run in order.
@@ -199,14 +215,14 @@ class LoopThread:
     def _wait_while_running(self, waiter: Waiter, timeout_s: float, *, may_write: bool) -> None:
         """Wait for overdue work, such as a long batch, for as long as the thread responds."""
         while True:
-            has_responded = threading.Event()
+            responses: list[bool] = []
             with suppress(RuntimeError):  # A loop that is ending may still finish the work.
-                self.post(has_responded.set)
+                self.post(partial(responses.append, True))
             # Wait in slices, so that a pause of the whole process uses up only one of them.
             if any(waiter.wait(GRACE_S / 10) for _ in range(10)):
                 return
             self._require_loop()
-            if not has_responded.is_set():
+            if not responses:
                 raise _stuck(may_write=may_write)
             if waiter.wait(timeout_s):
                 return
@@ -218,39 +234,38 @@ class LoopThread:
             KVError: The thread is stuck.
             RuntimeError: The loop has ended, or the caller is the loop's own thread.
         """
+        call = _Call(work)
         try:
             self.require_other()
+            self.post(call.begin)
         except RuntimeError:
             work.close()  # otherwise Python warns that it was never awaited
             raise
-        future: Future[T] = asyncio.run_coroutine_threadsafe(work, self.loop)
         try:
-            self._require_loop()
-            waiter = Waiter()
-            future.add_done_callback(waiter.set_result)
-            if not waiter.wait(timeout_s):
-                self._wait_while_running(waiter, timeout_s, may_write=may_write)
-            return future.result()
-        except CancelledError:
-            raise RuntimeError(CLOSED) from None
+            if not call.waiter.wait(timeout_s):
+                self._wait_while_running(call.waiter, timeout_s, may_write=may_write)
         except BaseException:
-            future.cancel()
+            with suppress(RuntimeError):  # if the loop has ended, so has the work
+                self.post(call.cancel)
             raise
+        if call.task.cancelled():
+            raise RuntimeError(CLOSED)
+        return call.task.result()
 
     def finish(self, work: Coroutine[Any, Any, None], *, timeout_s: float) -> None:
         """Run a coroutine in the loop, and wait up to the timeout unless called from the loop's
         thread.
         """
-        future = asyncio.run_coroutine_threadsafe(work, self.loop)
-        if threading.get_ident() != self._ident:
-            with suppress(TimeoutError):
-                future.result(timeout_s)
+        call = _Call(work)
+        self.post(call.begin)
+        if threading.get_ident() != self._ident and call.waiter.wait(timeout_s):
+            call.task.result()
 
     def stop(self) -> None:
         """Stop the loop and the thread."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         if threading.get_ident() != self._ident:
-            self._thread.join(CLOSE_S)
+            self._join(CLOSE_S)
 
     def require_other(self) -> None:
         """Raise RuntimeError if waiting for the loop thread would hang, because the caller is that
@@ -263,6 +278,13 @@ class LoopThread:
 
     def _run(self) -> None:
         self._ident = threading.get_ident()
+        try:
+            self._open()
+        except Exception as error:  # noqa: BLE001 (the constructor raises it)
+            self._failure = error
+            return
+        finally:
+            self._starting.release()
         asyncio.set_event_loop(self.loop)
         try:
             self.loop.run_forever()

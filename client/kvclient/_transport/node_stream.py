@@ -193,8 +193,9 @@ class NodeStream:
             is_refused = ended.status.code is Code.PERMISSION_DENIED
             if is_denial(ended.status):
                 self._loop.call_soon(self._owner.rejection.refused, str(ended), PermissionDenied)
-            else:
-                self.is_foreign |= is_refused
+            elif is_refused and not self.is_foreign:
+                self.is_foreign = True
+                self._owner.discovery.on_wrong_node()
             return f"{'refused' if is_refused else 'unreached'}: {ended}"
         except DecodeError:
             return "sent a message that is not a valid frame"
@@ -275,7 +276,7 @@ class NodeStream:
                         epoch=self._engine.router.epoch,
                         keyspace_epoch=self._engine.router.keyspace_epoch,
                         now=now,
-                        slept_s=slept_s(),
+                        slept_s=slept_s(self._loop),
                         connection=connection,
                     )
                     self._engine.metrics.frames_sent += 1
@@ -308,6 +309,8 @@ class NodeStream:
         if response.node != connection.number and response.node and not self._has_received:
             self._owner.discovery.on_wrong_node()
         self._has_received = True
+        if self._owner.rejection.why:
+            self._owner.rejection.on_found()
         if self.is_foreign or self._is_rejected or self._is_turned_away:
             self.is_foreign = self._is_rejected = self._is_turned_away = False
             engine.on_connected(connection, now)

@@ -223,6 +223,27 @@ def test_increment_that_fails_early_is_counted_once(cache, monkeypatch, failure)
     assert (cache.incr("n"), cache.get("n")) == (1, 1)
 
 
+@pytest.mark.parametrize("rival", ["touch", "set", "incr"])
+def test_touch_succeeds_although_a_write_follows_each_of_its_reads(cache, db, monkeypatch, rival):
+    cache.set("k", 1 if rival == "incr" else "old", None)
+    client = cache._store._client
+    get_latest = client.get_latest
+    arguments, value = {"touch": ([1000], "old"), "set": (["new", 1000], "new"), "incr": ([], 2)}[
+        rival
+    ]
+
+    def overtaken(*given, **named):
+        found = get_latest(*given, **named)
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "get_latest", get_latest)
+            getattr(cache, rival)("k", *arguments)
+        return found
+
+    monkeypatch.setattr(client, "get_latest", overtaken)
+    assert cache.touch("k", 1000)
+    assert cache.get("k") == value and stored(db, cache, "k").expires_ms
+
+
 def test_an_outage_is_an_error_and_not_a_miss():
     with pytest.raises(kvclient.KVError):
         KvnodeCache(f"kvnode://127.0.0.1:{free_base(1)}?timeout=0.1", {}).get("k")

@@ -181,9 +181,7 @@ def test_a_client_writes_nothing_into_another_cluster_that_has_taken_the_ports(
         (nodes.local.directory / "cluster.key").unlink()
         cluster_key.create(nodes.local.directory)
         nodes.start("n1")
-        with pytest.raises(
-            kvclient.Unavailable, match="this node belongs to another cluster"
-        ) as caught:
+        with pytest.raises(kvclient.Unavailable, match="belongs to another cluster") as caught:
             client.put("k", b"lost")
         assert caught.value.outcome == "not applied"
         with pytest.raises(kvclient.Unavailable, match="belongs to another cluster"):

@@ -7,7 +7,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from time import monotonic
 from typing import Any, Generic
 
 from kvclient._api.commands import Commands
@@ -25,6 +24,7 @@ from kvclient.errors import (
     WrongType,
     unrepeatable,
 )
+from kvproto.real_time import monotonic
 
 _BLOCK_S = 0.001, 60.0
 """The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""

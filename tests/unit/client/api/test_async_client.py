@@ -215,7 +215,7 @@ def test_a_client_serves_one_event_loop_after_another(cluster, is_entered):
     assert [asyncio.run(swap(value)) for value in "abc"] == [None, "a", "b"]
 
 
-def test_using_the_client_in_another_event_loop_is_an_error(cluster: FakeCluster) -> None:
+def test_closing_the_client_in_one_event_loop_closes_it_in_all(cluster: FakeCluster) -> None:
     async def first() -> kvclient.AsyncClient:
         db = kvclient.AsyncClient(cluster.seeds)
         await db.get("k")
@@ -225,10 +225,12 @@ def test_using_the_client_in_another_event_loop_is_an_error(cluster: FakeCluster
     db = loop.run_until_complete(first())
 
     async def second() -> None:
-        with pytest.raises(RuntimeError, match="another event loop"):
-            await db.get("k")
+        assert await db.get("k") is None
+        await db.close()
 
     asyncio.run(second())
+    with pytest.raises(RuntimeError, match="closed"):
+        loop.run_until_complete(db.get("k"))
     loop.run_until_complete(db.close())
     loop.close()
 
@@ -240,7 +242,7 @@ def test_a_client_cancelled_just_as_it_connects_is_closed(
         db = kvclient.AsyncClient(cluster.seeds)
         entering = asyncio.create_task(db.__aenter__())
         await asyncio.sleep(0)  # Let the task start connecting.
-        attempt = db._connection._connecting._attempt
+        attempt = db._connection._state().connector._attempt
         assert attempt is not None
         attempt.add_done_callback(lambda _: entering.cancel())
         with pytest.raises(asyncio.CancelledError):

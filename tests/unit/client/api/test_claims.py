@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -24,7 +23,7 @@ def nodes(monkeypatch):
     made, rng = Registers(), Random(1)
     monkeypatch.setattr(claim_cursors, "SystemRandom", lambda: rng)
     for module in (claims, async_claims):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: made.now))
+        monkeypatch.setattr(module, "monotonic", lambda: made.now)
     return made
 
 

@@ -227,7 +227,7 @@ def test_nothing_is_written_to_another_cluster_at_the_same_addresses(
     for node in cluster.nodes:
         node.start()
     for value in (b"v", bytes(100_000)):
-        with pytest.raises(kvclient.Unavailable, match="refused: of another cluster") as caught:
+        with pytest.raises(kvclient.Unavailable, match="another cluster") as caught:
             db.put("k", value, timeout=1)
         assert caught.value.outcome == "not applied"
     assert cluster.received == []

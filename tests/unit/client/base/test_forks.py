@@ -7,7 +7,6 @@ import threading
 from kvclient._base import forks
 from kvclient._base.forks import ForkAware, survive
 from kvclient._sessions.session import Session
-from kvclient._sessions.write_ids import WriteIds
 from tests.support.fakes.cluster import context_of
 
 
@@ -58,14 +57,12 @@ def test_session_is_locked_during_a_fork() -> None:
     assert session.recall("default", b"k", 0) == (context_of((7, 1)), b"")
 
 
-def test_child_keeps_the_session_but_gets_new_write_ids() -> None:
+def test_child_keeps_the_session_but_gets_a_new_lock() -> None:
     session = Session()
     session.remember("default", b"k", 0, context=context_of((7, 1)), sent=b"")
-    session.write_ids = WriteIds(lambda count: bytes(count))
     locked = session._lock
     forks._before()
     forks._in_child()
-    assert session.write_ids is None
     assert session._lock is not locked
     assert session.recall("default", b"k", 0) == (context_of((7, 1)), b"")
 

@@ -119,56 +119,6 @@ def test_caller_with_time_left_starts_a_new_attempt_after_a_timeout(
     asyncio.run(test())
 
 
-def test_connector_belongs_to_the_first_event_loop_unless_its_attempt_fails(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def foreign(calls: Connector) -> None:
-        with pytest.raises(RuntimeError, match="another event loop"):
-            await calls.until(after(1))
-
-    async def test() -> None:
-        attempts, calls = Attempts(monkeypatch), new()
-        first = asyncio.create_task(calls.until(after(60)))
-        await attempts.is_begun.wait()
-        await asyncio.to_thread(asyncio.run, foreign(calls))
-        attempts.made[0].set_exception(errors.Unavailable("refused"))
-        with pytest.raises(errors.Unavailable):
-            await first
-
-        async def second() -> None:
-            attempts.is_begun = asyncio.Event()
-            waiting = asyncio.create_task(calls.until(after(60)))
-            await attempts.is_begun.wait()
-            attempts.made[1].set_result(FakeCluster())
-            assert await waiting is calls.cluster
-
-        await asyncio.to_thread(asyncio.run, second())
-        await foreign(calls)
-
-    asyncio.run(test())
-
-
-def test_close_from_another_loop_works_only_after_the_own_loop_has_closed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def connected() -> Connector:
-        attempts, calls = Attempts(monkeypatch), new()
-        waiting = asyncio.create_task(calls.until(after(60)))
-        await attempts.is_begun.wait()
-        attempts.made[0].set_result(FakeCluster())
-        await waiting
-        return calls
-
-    with asyncio.Runner() as own:
-        calls = own.run(connected())
-        with pytest.raises(RuntimeError, match="another event loop"):
-            asyncio.run(calls.close())
-        assert own.run(calls.until(0)) is calls.cluster
-    asyncio.run(calls.close())
-    with pytest.raises(errors.Unavailable, match="closed"):
-        asyncio.run(calls.until(0))
-
-
 def test_close_cancels_the_attempt_and_fails_waiting_callers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -1,0 +1,110 @@
+"""In each kind of Python process, an application starts, survives a node, and exits cleanly."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes.nodes import until, wait_for_topology
+
+pytestmark = pytest.mark.slow
+
+_HOSTED = Path(__file__).parents[2] / "support" / "hosted"
+_GUNICORN = "-m gunicorn application:wsgi -b fd://{fd} -t 0 --no-control-socket"
+_CELERY = "-m celery -A in_celery worker -c 2 --without-mingle --without-gossip --without-heartbeat"
+_UWSGI = (
+    "-c __import__('pyuwsgi').run() --module application:wsgi --http-socket fd://{fd} --master "
+    "--processes 2 --enable-threads --die-on-term --need-app"
+)
+_ROWS = {  # Python's arguments, and the number of concurrent jobs
+    "gunicorn-sync": (f"{_GUNICORN} -w 2 --preload", 2),
+    "gunicorn-threads": (f"{_GUNICORN} --threads 3", 3),
+    "gunicorn-gevent": (f"{_GUNICORN} -k gevent", 3),
+    "gunicorn-gevent-preload": (f"{_GUNICORN} -k gevent --preload", 3),
+    "uvicorn": ("-m uvicorn application:asgi --fd {fd} --lifespan off", 3),
+    "uwsgi": (_UWSGI, 2),
+    "celery-prefork": (f"{_CELERY} -P prefork", 2),
+    "celery-gevent": (f"{_CELERY} -P gevent", 2),
+    "multiprocessing-fork": ("in_pool.py fork", 2),
+    "multiprocessing-spawn": ("in_pool.py spawn", 2),
+    "pytest-asyncio": ("-m pytest -q -s -p asyncio in_pytest.py", 1),
+}
+_COMPLAINT = re.compile(r"warning|error|traceback|exception|was destroyed", re.IGNORECASE)
+_UNRELATED = re.compile(r"as root|superuser|security_error")
+"""Servers warn if they run as root."""
+
+
+@pytest.mark.parametrize("row", _ROWS)
+def test_application_survives_a_node_and_exits_cleanly(survivors, tmp_path, row):
+    if row == "uwsgi" and find_spec("pyuwsgi") is None:
+        pytest.skip("pyuwsgi is installed only on Linux on x86-64")
+    arguments, jobs = _ROWS[row]
+    shutil.copytree(_HOSTED, tmp_path, dirs_exist_ok=True)
+    log = tmp_path / "log"
+
+    def have_all(state):
+        has_ended = process.poll() is not None
+        is_reached = len(list(tmp_path.glob(f"{state}.*"))) == jobs
+        assert is_reached or not (has_ended or "Traceback" in log.read_text())
+        return is_reached
+
+    def clean_up():
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        print(log.read_text())
+
+    with ExitStack() as stack:
+        db = stack.enter_context(survivors.client(timeout=60))
+        db.create_keyspace("django", sloppy=False, exist_ok=True)
+        wait_for_topology(db)
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        process = subprocess.Popen(
+            [sys.executable, *arguments.format(fd=listener.fileno()).split()],
+            cwd=tmp_path,
+            env=os.environ
+            | {
+                "KVNODE_URL": f"kvnode://{survivors.seeds}?timeout=60",
+                "ROW": row,
+                "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            },
+            stdin=subprocess.DEVNULL,
+            stdout=stack.enter_context(log.open("a")),
+            stderr=subprocess.STDOUT,
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+        stack.enter_context(process)
+        stack.callback(clean_up)
+        requests = [
+            stack.enter_context(socket.create_connection(listener.getsockname(), timeout=60))
+            for _ in range(jobs if "{fd}" in arguments else 0)
+        ]
+        for request in requests:
+            request.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        until(lambda: have_all("started"), within_s=120)
+        survivors.kill("n1")
+        (tmp_path / "killed").touch()
+        until(lambda: have_all("finished"))
+        for request in requests:
+            with request, request.makefile("rb") as response:
+                assert b" 204 " in response.read()
+        if row == "uwsgi":  # A worker skips the exit handlers until it has logged its request.
+            until(lambda: log.read_text().count("GET /") == jobs)
+
+        if requests or "celery" in row:
+            # After SIGTERM, uvicorn kills itself without running the exit handlers.
+            process.send_signal(signal.SIGINT if row == "uvicorn" else signal.SIGTERM)
+        assert process.wait(60) == 0
+        lines = log.read_text().splitlines()
+        assert [x for x in lines if _COMPLAINT.search(x) and not _UNRELATED.search(x)] == []
+        assert all(db.keyspace("django").get(f"django::1:{row}:{name}") for name in "ab")
