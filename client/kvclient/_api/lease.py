@@ -48,6 +48,7 @@ from kvclient._calls.lock_state import WAITERS_MAX, LockState
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._sessions.session import Session
 from kvclient.errors import (
+    ClusterReplaced,
     ConditionFailed,
     KVError,
     LockLost,
@@ -258,7 +259,7 @@ class Lease:
                     races += 1
                     continue
             except KVError as error:
-                if not error.retry_safe or _now() >= until:
+                if not error.retry_safe or isinstance(error, ClusterReplaced) or _now() >= until:
                     if self._taking is None or error.outcome != "uncertain":
                         raise
                     message = f"{self._label} may stay taken for {self._ttl_s:g} s: {error}"

@@ -192,7 +192,13 @@ def test_a_replaced_cluster_fails_calls_at_once_and_the_cache_follows_it(node):
         (node.local.directory / "cluster.key").unlink()
         cluster_key.create(node.local.directory)
         node.start()
-        for call in (lambda: db.get("k"), lambda: db.put("k", b"v"), db.count, db.hash("h").exists):
+        for call in (
+            lambda: db.get("k"),
+            lambda: db.put("k", b"v"),
+            db.count,
+            db.hash("h").exists,
+            db.lock("lock", ttl=10, wait=3_000).acquire,
+        ):
             with pytest.raises(kvclient.ClusterReplaced, match="create a new client"):
                 call()
     assert cache.add("k", "new")
