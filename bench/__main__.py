@@ -86,7 +86,7 @@ def run(arguments: argparse.Namespace) -> int:
     with ExitStack() as stack:
         sides = [_side(stack, target, arguments) for target in _targets(stack, arguments)]
         results = driver.measure(settings, sides, _print_progress)
-        notes = {side.target.name: side.target.notes for side in sides}
+        notes = {side.target.name: (*side.target.notes, *side.notes) for side in sides}
     print(report.table(report.medians(results), cpu=arguments.cpu))
     _keep(
         arguments.json,
@@ -264,11 +264,21 @@ def under_overload(arguments: argparse.Namespace) -> int:
 
 def against_small_clusters(arguments: argparse.Namespace) -> int:
     """Print the throughput of large clusters, relative to as many nodes in clusters of three."""
-    plan = scale_out.Plan(
+    rows = scale_out.measure(_scale_out_plan(arguments), arguments.sizes)
+    return _show_rows("scale-out", arguments, rows)
+
+
+def at_saturation(arguments: argparse.Namespace) -> int:
+    """Print the nodes' CPU time per call in large clusters and in clusters of three."""
+    rows = scale_out.measure_cpu(_scale_out_plan(arguments), arguments.sizes)
+    return _show_rows("saturation", arguments, rows)
+
+
+def _scale_out_plan(arguments: argparse.Namespace) -> scale_out.Plan:
+    return scale_out.Plan(
         in_flight=arguments.in_flight, seconds=arguments.seconds, rounds=arguments.rounds,
         parent=arguments.dir,
     )  # fmt: skip
-    return _show_rows("scale-out", arguments, scale_out.measure(plan, arguments.sizes))
 
 
 def with_sick_node(arguments: argparse.Namespace) -> int:
@@ -393,6 +403,7 @@ _DOES = {
     "cache": hit_rates,
     "overload": under_overload,
     "scale-out": against_small_clusters,
+    "saturation": at_saturation,
     "sick": with_sick_node,
     "regions": between_regions,
     "resp": redis_protocol,

@@ -183,6 +183,11 @@ def _add_scale_out(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_saturation(parser: argparse.ArgumentParser) -> None:
+    _add_scale_out(parser)
+    parser.set_defaults(sizes=(12,), in_flight=256)
+
+
 def _add_types(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--members",
@@ -250,7 +255,12 @@ def _add_workload(parser: argparse.ArgumentParser) -> None:
         "--rate", type=float, metavar="N", help="fixed rate in ops/s (default: closed loop)"
     )
     group.add_argument("--seconds", type=float, default=5.0, help="duration of each measured run")
-    group.add_argument("--warm", type=float, default=2.0, help="seconds of warm-up before each run")
+    group.add_argument(
+        "--warm",
+        type=float,
+        default=2.0,
+        help="seconds of warm-up before each run; 0 also skips the warm-up of a JVM",
+    )
     group.add_argument("--rounds", type=_positive, default=3, metavar="N")
     group.add_argument("--seed", type=int, default=1)
     group.add_argument(
@@ -400,6 +410,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "failover": ("kill a node of each store under load", _add_failover),
     "scale": ("measure reads with more keys, and after a restart", _add_scale),
     "scale-out": ("compare one large cluster with separate small ones", _add_scale_out),
+    "saturation": ("compare their CPU time per operation under full load", _add_saturation),
     "start": ("measure the time from `kvnode up` to the first put", _add_start),
     "idle": ("measure the startup and idle cost of clusters, and lose nodes", _add_idle),
     "single": ("measure each kind of operation with one request in flight", _add_single),

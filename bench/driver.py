@@ -3,8 +3,8 @@
 Invariants:
 - The stores run each workload in turn, and their order rotates between rounds, so that a temporary
   slowdown of the machine is spread over all stores and workloads.
-- Each measured run follows an unmeasured run of the same kind. Stores that start slowly get a
-  longer warm-up first.
+- Each measured run follows an unmeasured run of the same kind. Stores that start slowly are first
+  warmed up until their rates are level.
 - The CPU time of the nodes is read while no operation is in flight.
 """
 
@@ -34,6 +34,10 @@ _SAMPLED_LONGER_S = 1.0
 """A profiled run lasts this much longer than its recording, so the whole recording is under
 load.
 """
+_LEVEL_GAIN = 1.03
+"""Rates are level if two passes of the warm-up beat the two before by less than this factor."""
+_LEVEL_PASSES = 4
+_PASSES_MAX = 14
 _SYNCS = 64
 _SYNC_BYTES = 4096
 
@@ -125,6 +129,8 @@ class Side:
 
     target: Target
     load: Load
+    notes: list[str] = dataclasses.field(default_factory=list)
+    """Caveats that `measure` adds to those of the target."""
 
 
 def measure(settings: Settings, sides: Sequence[Side], tell: Callable[[Result], None]) -> list[
@@ -136,7 +142,8 @@ def measure(settings: Settings, sides: Sequence[Side], tell: Callable[[Result], 
         for side in sides:
             side.load.run(loading(job))
     for side in sides:
-        _settle(side, jobs)
+        if side.target.settle_s and settings.warm_s:
+            side.notes.append(_warm_until_level(side, jobs))
     results = []
     for number in range(settings.rounds):
         for place, job in enumerate(jobs):
@@ -154,12 +161,29 @@ def loading(job: Job) -> Job:
     return dataclasses.replace(job, is_load=True, rate=None, seconds=0.0, in_flight=many)
 
 
-def _settle(side: Side, jobs: Sequence[Job]) -> None:
-    """Run every workload unmeasured for a while, if the store needs a warm-up."""
-    for place, job in enumerate(jobs):
-        if side.target.settle_s:
-            seconds = side.target.settle_s / len(jobs)
-            side.load.run(dataclasses.replace(job, seconds=seconds, tag=f"settle{place}"))
+def _warm_until_level(side: Side, jobs: Sequence[Job]) -> str:
+    """Run all workloads in unmeasured passes until their rates stop rising, and return a note."""
+    pass_s = side.target.settle_s
+    short = [dataclasses.replace(job, seconds=pass_s / len(jobs)) for job in jobs]
+    means: list[float] = []
+    for number in range(1, _PASSES_MAX + 1):
+        runs = [
+            side.load.run(dataclasses.replace(job, tag=f"settle{number}.{place}"))
+            for place, job in enumerate(short)
+        ]
+        means.append(statistics.geometric_mean(max(1.0, run.rate) for run in runs))
+        if is_level := _is_level(means):
+            break
+    outcome = "until its rates were level" if is_level else "but its rates were **still rising**"
+    latest = " / ".join(f"{mean:,.0f}" for mean in means[-_LEVEL_PASSES:])
+    return (
+        f"warmed up for {len(means) * pass_s:g} s, {outcome} "
+        f"(geometric means of the last passes: {latest} ops/s)"
+    )
+
+
+def _is_level(rates: Sequence[float]) -> bool:
+    return len(rates) >= _LEVEL_PASSES and max(rates[-2:]) < _LEVEL_GAIN * max(rates[-4:-2])
 
 
 def in_turn(sides: Sequence[T], number: int) -> Sequence[T]:

@@ -126,6 +126,8 @@ def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     stores = listed([*dict.fromkeys(row["system"] for row in rows)])
     workloads = [*dict.fromkeys(row["workload"] for row in rows)]
     title = f"{'Workload' if len(workloads) == 1 else 'Workloads'} {listed(workloads)} on {stores}"
+    if len(sizes := sorted({row["value_bytes"] for row in rows})) > 1:
+        title += f", with values of {listed([f'{size / 1000:g}' for size in sizes])} kB"
     if settings.get("generator") == "own":
         title += ", with native benchmark tools"
     if settings.get("durability") == "defaults":
@@ -210,6 +212,18 @@ def _scaled_out(name: str, document: Document) -> tuple[list[str], list[Plot]]:
         "calls that\nfollow one response go to different groups.\n"
     )
     lines = [_heading("Throughput of larger clusters"), about]
+    return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
+
+
+def _saturated(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "One cluster is compared with as many nodes in separate clusters of three, with "
+        f"{document['settings']['in_flight']} operations\n"
+        "in flight for each node. The CPU time is that of all nodes together, without the client.\n"
+        "It limits the throughput when each node has its own machine. The ratio divides the large\n"
+        "cluster's CPU time by that of the separate ones, so 1 means linear scaling.\n"
+    )
+    lines = [_heading("CPU time of larger clusters at saturation"), about]
     return [*lines, *_markdown_tables([report.tabulated(document["rows"])])], []
 
 
@@ -355,6 +369,7 @@ _SECTIONS = {
     "failover": _losses,
     "sick": _sick_node,
     "scale-out": _scaled_out,
+    "saturation": _saturated,
     "idle": _idle,
     "scale": _scaled,
     "start": _started,

@@ -118,8 +118,10 @@ def run(plan: Plan, *, clusters: int, nodes: int) -> dict[str, Rates]:
         return uvloop.run(_drive(plan, targets))
 
 
-def measure(plan: Plan, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
-    """Yield the medians for each size and call.
+def _rounds(
+    plan: Plan, sizes: Sequence[int]
+) -> Iterator[tuple[int, str, list[tuple[Rates, Rates]]]]:
+    """Yield each size and call, with every round's rates of one cluster and of separate ones.
 
     Raises:
         BenchError: A size is not a multiple of three, or a node did not start.
@@ -133,15 +135,36 @@ def measure(plan: Plan, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
             for results, nodes in driver.in_turn([(one, size), (separate, SMALL)], number):
                 results.append(run(plan, clusters=size // nodes, nodes=nodes))
         for call in _CALLS:
-            pairs = [(a[call], b[call]) for a, b in zip(one, separate, strict=True)]
-            yield {
-                "nodes": size,
-                "call": call,
-                "ops/s": round(median(a.per_s for a, _ in pairs)),
-                "separate ops/s": round(median(b.per_s for _, b in pairs)),
-                "ratio": round(median(a.per_s / b.per_s for a, b in pairs), 2),
-                "segments/op": round(median(a.segments_per_op for a, _ in pairs), 2),
-                "separate segments/op": round(median(b.segments_per_op for _, b in pairs), 2),
-                "nodes us/op": round(median(a.nodes_us_per_op for a, _ in pairs)),
-                "client us/op": round(median(a.client_us_per_op for a, _ in pairs)),
-            }
+            yield size, call, [(a[call], b[call]) for a, b in zip(one, separate, strict=True)]
+
+
+def measure(plan: Plan, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
+    """Yield the median throughput for each size and call, or raise BenchError."""
+    for size, call, pairs in _rounds(plan, sizes):
+        yield {
+            "nodes": size,
+            "call": call,
+            "ops/s": round(median(a.per_s for a, _ in pairs)),
+            "separate ops/s": round(median(b.per_s for _, b in pairs)),
+            "ratio": round(median(a.per_s / b.per_s for a, b in pairs), 2),
+            "segments/op": round(median(a.segments_per_op for a, _ in pairs), 2),
+            "separate segments/op": round(median(b.segments_per_op for _, b in pairs), 2),
+            "nodes us/op": round(median(a.nodes_us_per_op for a, _ in pairs)),
+            "client us/op": round(median(a.client_us_per_op for a, _ in pairs)),
+        }
+
+
+def measure_cpu(plan: Plan, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
+    """Yield the nodes' median CPU time for each size and call, or raise BenchError."""
+    for size, call, pairs in _rounds(plan, sizes):
+        yield {
+            "nodes": size,
+            "call": call,
+            "nodes us/op": round(median(a.nodes_us_per_op for a, _ in pairs)),
+            "separate nodes us/op": round(median(b.nodes_us_per_op for _, b in pairs)),
+            "ratio": round(
+                median(a.nodes_us_per_op / max(1, b.nodes_us_per_op) for a, b in pairs), 2
+            ),
+            "ops/s": round(median(a.per_s for a, _ in pairs)),
+            "separate ops/s": round(median(b.per_s for _, b in pairs)),
+        }

@@ -35,7 +35,7 @@ class Target:
     victim: Callable[[], Sequence[int]] | None = None
     """Returns the processes of the node whose loss should hurt most. None if any node will do."""
     settle_s: float = 0.0
-    """The duration of the initial warm-up. Stores that run on a JVM are slow at first."""
+    """The duration of one pass of the initial warm-up. Stores on a JVM are slow at first."""
     notes: Sequence[str] = ()
     """Caveats to show with the store's results."""
 

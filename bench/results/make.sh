@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Repeats every measurement, and replaces the page, data and plots in this directory, and the table in
-# the project's README. It takes about 50 minutes, and needs an otherwise idle machine.
+# the project's README. It takes about 65 minutes, and needs an otherwise idle machine.
 #
 #     make.sh            measure the committed tree
 #     make.sh STEP...    measure only these steps, and keep the other results on the page
 #     make.sh --smoke    try the steps briefly, and write the page to a temporary directory
 #
-# It needs root, etcd, Redis, Go, Node.js with npm, strace, a C compiler, the development environment,
-# and `pip install -e '.[peers,page]' hatchling`.
+# It needs a C compiler, the development environment and `pip install -e '.[peers,page]' hatchling`.
+# Some steps also need root, etcd, Redis, Go, Node.js with npm, strace, or Java with Maven.
 # Failed operations are reported on the page. If a step produces no result, nothing is replaced, and
 # the next run on the same commit repeats only the missing steps.
 set -u
@@ -44,11 +44,27 @@ else
 fi
 mkdir -p "$new" || exit
 
-# Check for missing tools, and build etcd's benchmark, before any time is spent on measuring.
-for tool in etcd redis-server redis-cli redis-benchmark go node npm strace; do
+# Check the tools of the chosen steps, and build or download the rest, before anything is measured.
+uses() {
+    local name
+    for name; do [[ $chosen == *" $name "* ]] && return; done
+    return 1
+}
+tools=() checks=('import matplotlib')
+uses synced large own cas failover sick feed && tools+=(etcd) checks+=('import aetcd')
+uses synced resp redis-clients cache && tools+=(redis-server redis-cli)
+uses synced isolation resp redis-clients cache && checks+=('import redis')
+uses isolation resp && tools+=(redis-benchmark redis-cli)
+uses own && tools+=(go) checks+=('from bench.peers import own_etcd; own_etcd.built()')
+uses redis-clients && tools+=(go node npm) checks+=('import django, flask_session')
+uses sick && tools+=(strace)
+uses cassandra && tools+=(java) checks+=('from bench.peers import cassandra; cassandra.fetched()')
+for tool in "${tools[@]}"; do
     type -P "$tool" >/dev/null || { echo "install $tool first" >&2 && exit 1; }
 done
-"$python" -c 'import aetcd, django, flask_session, matplotlib, redis, bench.peers.own_etcd as tool; tool.built()' || exit
+for check in "${checks[@]}"; do
+    "$python" -c "$check" || exit
+done
 
 # The C extension must be built from the source that is measured.
 KVNODE_REQUIRE_EXTENSION=1 "$python" -c \
@@ -76,6 +92,8 @@ load=(--workload put,get --value-bytes 100 --seconds 0.8 --warm 0.2)
 short=(--seconds 0.1 --warm 0.05 --keys 1000 --rounds 1)
 
 step synced run "${load[@]}" --systems kvnode,etcd,redis,chain --in-flight 1,128 --rounds 7 -- "${short[@]}"
+step large run "${load[@]}" --systems kvnode,etcd --value-bytes 10000,100000,500000 --in-flight 16 --seconds 1.5 --warm 0.3 --rounds 5 -- "${short[@]}" --keys 20
+step cassandra run "${load[@]}" --systems kvnode,cassandra --in-flight 1,128 --seconds 1.5 --warm 0.5 --rounds 5 -- "${short[@]}" --warm 0
 step own run "${load[@]}" --generator own --systems kvnode,etcd --workload put --in-flight 1,16,1024 --seconds 2 --rounds 7 -- "${short[@]}"
 step cas cas --systems kvnode,etcd --seconds 0.8 --rounds 7 -- --seconds 0.1 --warm 0 --rounds 1
 step isolation isolation --seconds 1 --rounds 7 -- --seconds 0.1 --rounds 1
@@ -86,6 +104,7 @@ step many run "${load[@]}" --workload put-many,get-many --in-flight 1 -- "${shor
 step failover failover --systems kvnode,etcd --rate 200 --seconds 10 --kill-after 2 --rounds 3 -- --seconds 2 --kill-after 1 --rounds 1
 step sick sick --systems kvnode,etcd -- --only frozen --seconds 0.5
 step scale-out scale-out --seconds 2.5 -- --sizes 6 --seconds 0.3 --rounds 1
+step saturation saturation --seconds 4 --rounds 3 -- --sizes 6 --seconds 0.3 --rounds 1
 step scale scale --starts 0 --seconds 1 --rounds 3 -- --keys 1000,50000 --seconds 0.1 --rounds 1
 step regions regions --seconds 3 --rounds 7 -- --keys 100 --seconds 0.1 --rounds 1
 step feed feed --systems kvnode,etcd -- --keys 1000 --seconds 0.1 --rounds 1

@@ -84,7 +84,21 @@ def test_store_that_starts_slowly_is_warmed_up_with_every_workload() -> None:
     driver.measure(SETTINGS, [side], lambda _: None)
     kinds = [(workload, n) for workload in ("put", "get") for n in (1, 16)]
     assert reported[1:5] == [("x", workload, n, 5.0) for workload, n in kinds]
-    assert len(reported) == 1 + 4 + 2 * 8
+    assert len(reported) == 1 + 4 * 4 + 2 * 8
+
+
+@pytest.mark.parametrize(("rising", "note"), [(5, "140 s, until"), (99, "280 s, but")])
+def test_warm_up_lasts_while_the_rates_rise_and_reports_its_outcome(rising: int, note: str) -> None:
+    class RisingLoad(NotedLoad):
+        def run(self, job: Job) -> RunMetrics:
+            super().run(job)
+            return some_figures(job, operations=100 * max(1, min(rising, (len(tags) + 2) // 4)))
+
+    tags: list[str] = []
+    target = Target(name="x", where="", pids={"n1": os.getpid()}, settle_s=20.0)
+    side = Side(target=target, load=RisingLoad("x", [], tags))
+    driver.measure(SETTINGS, [side], lambda _: None)
+    assert note in side.notes[0]
 
 
 def test_no_two_runs_of_a_store_insert_the_same_keys() -> None:
