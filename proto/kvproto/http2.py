@@ -276,13 +276,14 @@ class Connection:
             ProtocolError: The input is invalid. The connection cannot be used afterwards.
         """
         messages: list[bytes] = []
+        at = 0
         if self._frame_missing:
-            data = self._take_rest_of_frame(data, messages)
+            at = self._take_rest_of_frame(data, messages)
             if self.status is not None:
                 return messages
-        if self._rest:
+        elif self._rest:
             data = self._rest + data
-        at, end = 0, len(data)
+        end = len(data)
         while end - at >= HEAD_BYTES:
             word, flags, stream = HEAD.unpack_from(data, at)
             size, kind = word >> 8, word & 0xFF
@@ -338,21 +339,21 @@ class Connection:
         if self.has_peer_ended:
             raise ProtocolError("data after the end of the stream")
         self._taken += end - begin
-        payload = data[begin:end]
-        messages += self._messages.take(unpadded(payload) if flags & PADDED else payload)
+        payload = unpadded(data[begin:end]) if flags & PADDED else _part(data, begin, end)
+        messages += self._messages.take(payload)
         self._frame_missing = max(0, end - len(data))
         self._frame_ends_stream = bool(flags & END_STREAM)
         if self._frame_ends_stream and not self._frame_missing:
             self._on_end_of_stream({})
 
-    def _take_rest_of_frame(self, data: bytes, messages: list[bytes]) -> bytes:
-        """Process the rest of the current DATA frame, and return the bytes after it."""
-        payload = data[: self._frame_missing]
+    def _take_rest_of_frame(self, data: bytes, messages: list[bytes]) -> int:
+        """Process the rest of the current DATA frame, and return the offset after it."""
+        payload = _part(data, 0, self._frame_missing)
         self._frame_missing -= len(payload)
         messages += self._messages.take(payload)
         if self._frame_ends_stream and not self._frame_missing:
             self._on_end_of_stream({})
-        return data[len(payload) :]
+        return len(payload)
 
     def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         """Process any frame except a DATA frame of the connection's one stream."""
@@ -462,6 +463,12 @@ _PLAIN = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """The punctuation that gRPC does not escape in a status message."""
 _PING_BYTES = 8
 _OF_A_STREAM = (Kind.DATA, Kind.HEADERS, Kind.RST_STREAM, Kind.CONTINUATION)
+
+
+def _part(data: bytes, begin: int, end: int) -> bytes | memoryview:
+    """Return a part of `data`. A small part is copied, so that it does not keep the rest alive."""
+    view = memoryview(data)[begin:end]
+    return view if 2 * len(view) >= len(data) else bytes(view)
 
 
 def _checked_window(window: int) -> int:

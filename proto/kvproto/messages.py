@@ -48,7 +48,7 @@ class Messages:
         self.is_between = True
         """Whether the stream is at a message boundary, with no message partly received."""
 
-    def take(self, piece: bytes) -> list[bytes]:
+    def take(self, piece: bytes | memoryview) -> list[bytes]:
         """Return the messages that a fragment completes, or raise ProtocolError."""
         whole: list[bytes] = []
         view, at = memoryview(piece), 0
@@ -71,7 +71,7 @@ class Messages:
             self.kept = 0
             self._missing = _IN_ITS_HEAD
 
-    def _take_head(self, piece: bytes, at: int) -> int:
+    def _take_head(self, piece: bytes | memoryview, at: int) -> int:
         """Consume bytes of a message header, and return the offset after them."""
         begun = len(self._head)
         self._head += piece[at : at + MESSAGE_HEAD.size - begun]
