@@ -1,6 +1,6 @@
 """Direct reads: the client reads from r replicas itself, which saves the hop through a coordinator.
 
-The first replica returns the value, and the others return a digest of their record. Each replica
+One replica returns the value, and the others return a digest of their record. Each replica
 answers only for its own record, and only if a coordinator would count that answer towards r
 (kvnode.core.requests.quorum.direct).
 
@@ -32,6 +32,7 @@ from operator import attrgetter
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.router import Router
 from kvclient.results import Metrics
+from kvproto.hot_reads import HOT_READS, in_turn
 from kvproto.stragglers import CONCLUSIVE
 
 BACKOFF_S = 1.0
@@ -53,6 +54,10 @@ LATE_S = 0.005
 TIMES_LATE = 3.0
 """A replica's digest counts as late once it lags the data response by both `LATE_S` seconds and
 this multiple of the data replica's latency.
+"""
+LATE_LARGE_S = 0.05
+"""Replaces `LATE_S` for a large value. Its digest may wait for other large reads, and then for up
+to 25 ms to share a frame.
 """
 _match_of, _outbox_of = attrgetter("direct"), attrgetter("outbox")
 # Cached, because looking up an enum member is slow.
@@ -185,6 +190,8 @@ class DirectReads:
         if backoff is not None and backoff.until > now:
             return
         owners = self._router.first_owners(operation)
+        if (reads := self._router.reads.get(operation.key, 0)) >= HOT_READS:
+            owners = in_turn(owners, reads)
         ready = _ready(owners, (lead, *self._router.slow), now)
         if len(ready) < more or lead not in owners:
             return
@@ -238,9 +245,9 @@ class DirectReads:
         is_first = {each.connection for each in operations} == {lead}
         if not (lead and is_whole and is_first and match.may_take(digests, self._router.epoch)):
             return False
-        self._digest_timeout_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
         match.lead, match.digests = None, digests
         if match.missing:
+            self._set_digest_timeout(lead, operations[0], now)
             for operation in operations:
                 operation.connection = match.missing[0]
             self._waiting.append((now + self._digest_timeout_s, operations))
@@ -282,7 +289,6 @@ class DirectReads:
             return True
         lead, match.lead = match.lead, None
         assert lead is not None
-        self._digest_timeout_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
         match.take(operation.digest)
         # The value came late, and the read has already been sent to another node.
         if operation.connection is not lead:
@@ -292,8 +298,17 @@ class DirectReads:
             return False
         is_result = self._evaluate(operation, match, now)
         if not (is_result or match.is_over):
+            self._set_digest_timeout(lead, operation, now)
             self._waiting.append((now + self._digest_timeout_s, (operation,)))
         return is_result
+
+    def _set_digest_timeout(self, lead: NodeConnection, operation: Operation, now: float) -> None:
+        """Set how long to wait for digests, given a read whose value has just arrived."""
+        if len(operation.value or b"") > lead.bounds.bulk_bytes:
+            # A node's average latency leaves out large values.
+            self._digest_timeout_s = max(LATE_LARGE_S, TIMES_LATE * (now - operation.sent_at))
+        else:
+            self._digest_timeout_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
 
     def on_digests(
         self, connection: NodeConnection, pairs: Iterable[tuple[int, int]], now: float

@@ -2,7 +2,8 @@
 
 Operations that start together go to as few replicas as possible, because each network message costs
 more than an operation in it, both from the client and between nodes. The first operation of such a
-group determines the coordinator, so over time the load is spread over all replicas.
+group determines the coordinator, so over time the load is spread over all replicas. The replicas of
+a hot key take turns in serving its reads (kvproto.hot_reads), until this client writes the key.
 
 A node that cannot reach a quorum for a partition is avoided for a while, for that partition only:
 in a network partition it may still reach a quorum for other keys. The nodes that it did reach are
@@ -29,6 +30,7 @@ from dataclasses import dataclass, field, replace
 from kvclient._base.key_names import Name
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient.bounds import BOUNDS, Bounds
+from kvproto.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
 from kvproto.stragglers import Stragglers
 from kvproto.token import TOKEN_BITS, token
 
@@ -200,6 +202,8 @@ class Router:
         self._stragglers: Stragglers[NodeConnection] = Stragglers()
         self.slow = self._stragglers.avoided
         """The nodes that are tried last, because they respond much later than the others."""
+        self.reads: dict[Name, int] = {}
+        """The number of recent reads of each key since this client last wrote it."""
         self._n_of: dict[str, int] = {}
         self.r_of: dict[str, int] = {}
         """Each keyspace's read quorum within the region in use."""
@@ -354,6 +358,17 @@ class Router:
             first = owners[: self._n_of.get(operation.keyspace, 1)]
             owners = tuple([each for each in first if each not in self.slow]) or first
         if owners and owners[0].state is _READY and not operation.attempts and not is_avoiding:
+            reads, key = self.reads, operation.key
+            if operation.is_put:
+                reads.pop(key, None)  # The next read goes to the first replica, as this write does.
+            elif key in reads:
+                reads[key] = count = reads[key] + 1
+                if count >= HOT_READS:
+                    owners = self._hot_order(owners, operation, count, now)
+            elif len(reads) < COUNTED_KEYS_MAX:
+                reads[key] = 1
+            else:
+                reads.clear()
             if not operation.kind.is_conditional:
                 return self._prefer_open_frame(owners, operation)  # the common case
             if not self.is_multi_region:
@@ -370,6 +385,18 @@ class Router:
             operation.refused = operation.same_side = ()  # all nodes were tried: start over
             connection = _first_ready(order, operation) or _least_bad(order, operation)
         return connection
+
+    def _hot_order(
+        self, owners: tuple[NodeConnection, ...], operation: Operation, reads: int, now: float
+    ) -> tuple[NodeConnection, ...]:
+        """Return the healthy replicas of a hot key, beginning with the one whose turn it is."""
+        healthy = []
+        for connection in owners[: self._n_of.get(operation.keyspace, 1)]:
+            if connection.state is ConnectionState.IDLE:
+                connection.dial()
+            elif connection.state is _READY and connection.digests_from <= now:
+                healthy.append(connection)
+        return in_turn(healthy, reads) or owners
 
     def _avoided_last(
         self, partition: int, order: tuple[NodeConnection, ...], now: float

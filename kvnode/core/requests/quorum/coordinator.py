@@ -64,6 +64,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
 from kvproto.formatting import listed
+from kvproto.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
 from kvproto.stragglers import CONCLUSIVE
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
@@ -75,8 +76,20 @@ class Coordinator:
     """The reads and writes that one node coordinates. It also implements `ReadEffects`."""
 
     __slots__ = (
-        "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_replica", "_writes",
-        "conditional", "direct", "internal", "naming_down", "usage",
+        "_cluster_key",
+        "_hedging",
+        "_limits",
+        "_ops",
+        "_own_reads",
+        "_reads",
+        "_reads_until",
+        "_replica",
+        "_writes",
+        "conditional",
+        "direct",
+        "internal",
+        "naming_down",
+        "usage",
     )  # fmt: skip
 
     def __init__(
@@ -104,6 +117,9 @@ class Coordinator:
             cluster_key=cluster_key, read=read,
         )  # fmt: skip
         self._hedging = Hedging(limits)
+        self._reads: dict[StorageKey, int] = {}
+        """The number of reads of each key in the second that ends at `_reads_until`."""
+        self._reads_until = 0
         self._own_reads: list[ReplicaRead] = []
         self.usage, self.internal = self._ops.usage, self._ops.internal
         self.naming_down = self._ops.naming_down
@@ -302,7 +318,10 @@ class Coordinator:
         owners, holders = route.owners, route.holders
         if route.r != request.r:
             request = request._replace(r=route.r)
-        reachable = ops.nearest(owners)
+        if ops.now >= self._reads_until or len(self._reads) >= COUNTED_KEYS_MAX:
+            self._reads, self._reads_until = {}, ops.now + 1_000_000
+        reads = self._reads[request.key] = self._reads.get(request.key, 0) + 1
+        reachable = ops.nearest(owners if reads < HOT_READS or strict else in_turn(owners, reads))
         if route.regions:
             reachable = _majorities_first(reachable, route.regions)
         self._hedging.earn()

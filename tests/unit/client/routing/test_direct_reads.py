@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import chain
 
 import pytest
 
@@ -416,3 +417,47 @@ def test_abandoning_one_read_does_not_affect_the_rest_of_its_batch(bench: Bench)
     deliver_values(bench, gets[1:], [2, 3, 4])
     deliver_digests(bench, gets, [1, 2, 3, 4])
     assert waiter.results == gets[1:]
+
+
+def served(bench: Bench, burst: int = 1) -> list[tuple[NodeConnection, ...]]:
+    """Start and abandon some gets, and return the value's and the digest's replica for each."""
+    operations = [bench.get(quorum=2) for _ in range(burst)]
+    replicas = [operation.direct.replicas for operation in operations]
+    for connection in bench.connections:
+        connection.take(0.0)
+    for operation in operations:
+        bench.engine.abandon(operation)
+    return replicas
+
+
+@pytest.mark.parametrize("burst", [1, 48])
+def test_replicas_of_a_hot_key_take_turns_with_values_and_digests(bench: Bench, burst: int) -> None:
+    bursts = [served(bench, burst) for _ in range(1_920 // burst)]
+    assert all(len({*chain(*each)}) == 2 for each in bursts), "a burst needs only two frames"
+    for role in zip(*chain(*bursts), strict=True):
+        assert min(map(role.count, bench.connections)) > 1_920 / 4
+
+
+def test_get_after_a_put_of_a_hot_key_goes_to_the_coordinator_of_the_put(bench: Bench) -> None:
+    assert any(served(bench)[0][0] is bench.connections[2] for _ in range(300))
+    coordinator = bench.put().connection
+    assert coordinator is not None
+    coordinator.take(0.0)
+    assert served(bench)[0][0] is coordinator
+
+
+def test_hot_key_is_not_read_from_a_suspected_replica(bench: Bench) -> None:
+    bench.connections[1].state = ConnectionState.SUSPECTED
+    assert not any(bench.connections[1] in served(bench)[0] for _ in range(300))
+
+
+def test_digest_of_a_large_value_may_take_longer_than_the_value(bench: Bench) -> None:
+    operation = read(bench)
+    first, _, spare = bench.connections
+    del first.unanswered[operation.id]
+    operation.value, operation.digest = bytes(500_000), 5
+    bench.engine.on_gets([operation], bench.now + 0.03)
+    bench.engine._attempts.direct.poll(bench.now + 0.1)
+    assert not spare.outbox
+    bench.engine._attempts.direct.poll(bench.now + 0.13)
+    assert spare.outbox == [operation]

@@ -739,3 +739,13 @@ def test_reads_stop_going_to_a_replica_that_is_late_or_catching_up(sickness) -> 
             rig.receive_read(sick, status=Status.UNPROVEN)
         rig.receive_read(healthy, op_id=request)
     assert (asked[0], asked[-1]) == (sick, healthy)
+
+
+def test_reads_of_a_hot_key_ask_both_other_replicas() -> None:
+    rig = CoordinatorRig()
+    asked: list[int] = []
+    for _ in range(600):
+        rig.get()
+        asked += rig.out.peers
+    assert len({*asked[:100]}) == 1
+    assert [asked.count(node) > 120 for node in {*asked}] == [True, True]
