@@ -220,7 +220,9 @@ class Node:
         self._active_peers = ActivePeers(number, topology)
         self.why_clock_is_off = ""
         """How this node's clock is wrong, or "" if it is not. Any thread may read this."""
-        self.plan = PrefetchPlanner(self.coordinator, self.fallback, self.jobs).plan
+        self.plan = PrefetchPlanner(
+            self.coordinator, self.fallback, self.jobs, self.replica.heads
+        ).plan
         """Returns the keys that must be fetched from the store before `apply` handles these
         events.
         """

@@ -197,6 +197,7 @@ class Pump:
             submit=self._resubmit,
             on_crash=self.fail,
             precompute=partial(precompute, node.replica),
+            on_heads=node.replica.offer_heads,
             wait_s=read_wait_s,
         )
         self._backlog = Backlog(node.plan, self._fetch)

@@ -25,6 +25,8 @@ Invariants:
 - Every chunk without an entry is eventually removed, wherever a crash happened.
 - The cost of opening a store depends only on the values that were being staged.
 - If a chunk is missing, the record's checksum fails. The record is never treated as absent.
+- A get leaves it to that checksum to verify a record's chunks, which are never overwritten. Scans,
+  compactions and reads of hints verify RocksDB's checksums too.
 - A store that never held a large value has no chunks column family.
 """
 
@@ -241,7 +243,9 @@ class ChunkedStore(RocksStore):
         found: list[Any] = super().get(family, keys)
         if family in _SPACES and self.has_chunks:
             for at in [at for at, value in enumerate(found) if value and value[0] == _FIRST]:
-                found[at] = self._whole(family, keys[at], found[at])
+                found[at] = self._whole(
+                    family, keys[at], found[at], verifies=family is Family.HINTS
+                )
         return found
 
     def peek(self, family: Family, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
@@ -252,6 +256,11 @@ class ChunkedStore(RocksStore):
                 if value and value[0] == _FIRST:
                     found[key] = None
         return found
+
+    def chunked_heads(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the beginnings of the chunked records whose references are in memory."""
+        found = super().peek(Family.RECORDS, keys) if self.has_chunks else {}
+        return {key: value[_HEAD:] for key, value in found.items() if value and value[0] == _FIRST}
 
     def known_large(self, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` whose values are known to be chunked."""
@@ -285,12 +294,17 @@ class ChunkedStore(RocksStore):
             size += len(key) + len(whole[-1][1])
         return whole, error
 
-    def _whole(self, family: Family, key: bytes, value: bytes) -> bytes:
+    def _whole(self, family: Family, key: bytes, value: bytes, *, verifies: bool = True) -> bytes:
         """Return the full entry for a stored value. Raise StorageError if a chunk is unreadable."""
         if (chunks := _chunks_in(family, key, value)) is None:
             return value
         self._recent[key] = None
-        found: list[Any] = super().get(CHUNKS, chunks.names)
+        if verifies:
+            found: list[Any] = super().get(CHUNKS, chunks.names)
+        else:
+            # Reading the title verifies and caches the table blocks that lead to the chunks.
+            super().get(CHUNKS, [chunks.title])
+            found = self.get_unverified(CHUNKS, chunks.names)
         return b"".join([value[_HEAD:], *filter(None, found)])
 
     def _concerns(self, changes: list[Change], ranges: Sequence[Range]) -> bool:

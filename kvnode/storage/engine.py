@@ -30,6 +30,7 @@ from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.storage.chunks import ChunkedStore
 from kvnode.storage.damage import forget_damage, known_damage, note_damage
 from kvnode.storage.durable import empty_drive
+from kvnode.storage.heads import Heads
 from kvnode.storage.keyspace_index import KeyspaceIndex
 from kvnode.storage.port import (
     Found,
@@ -73,6 +74,7 @@ class RocksReader:
         self.damage = damage
         self._ahead = ReadAhead()
         """The records that `RocksEngine.warm` has read in advance."""
+        self._heads = Heads()
         self._peeked: dict[bytes, bytes | None] = {}
         """The records that the last `RocksEngine.cold` found in memory, until the next write."""
 
@@ -82,7 +84,7 @@ class RocksReader:
             raise StorageFenced(_CLOSED)
         ready = self._peeked if family is Family.RECORDS else {}
         if self._ahead.places and family is Family.RECORDS:
-            ready = {key: self._ahead.take(key) or ready.get(key) for key in keys}
+            ready = {key: self._take_ahead(key) or ready.get(key) for key in keys}
         wanted = [key for key in keys if not ready.get(key)] if ready else [*keys]
         try:
             found = store.get(family, wanted) if wanted else []
@@ -121,6 +123,11 @@ class RocksReader:
         store, self._store = self._store, None
         if store is not None:
             store.close()
+
+    def _take_ahead(self, key: bytes) -> bytes | None:
+        if record := self._ahead.take(key):
+            self._heads.note(key, record)
+        return record
 
     def _open_store(self) -> ChunkedStore:
         if self._store is None:
@@ -205,6 +212,13 @@ class RocksEngine(RocksReader):
             self._peeked = found
         return [key for key, value in found.items() if value is None]
 
+    def heads(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the first bytes of large records; see `Engine.heads`."""
+        if self.delay_read is not None:
+            return {}
+        known = {key: self._heads[key] for key in keys if key in self._heads}
+        return known | self._open_store().chunked_heads([key for key in keys if key not in known])
+
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
         """Load `keys` into the block cache or the read-ahead buffer; see `Engine.warm`."""
         check_warm(family, keys)
@@ -283,7 +297,10 @@ class RocksEngine(RocksReader):
             raise
         except StorageError as error:
             self.fenced = str(error)
+            self._heads.clear()
             raise
+        if self._heads:
+            self._heads.on_write(batch)
         if self._ahead.places:
             self._ahead.forget(batch)
         position = self.written = Position(self.written + 1)
@@ -360,7 +377,14 @@ class RocksEngine(RocksReader):
 
     def _get_records(self, keys: list[bytes]) -> list[Found]:
         store = self._open_store()
+        heads = [*filter(None, map(self._heads.get, keys))]
         try:
+            if len(heads) == len(keys):
+                # A record with the expected head is current, and its own checksums cover the rest.
+                found = store.get_unverified(Family.RECORDS, keys)
+                pairs = zip(found, heads, strict=True)
+                if all(isinstance(one, bytes) and one.startswith(head) for one, head in pairs):
+                    return found
             return store.get(Family.RECORDS, keys)
         except StorageError:
             return [_get_one(store, Family.RECORDS, key) for key in keys]

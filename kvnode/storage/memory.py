@@ -137,6 +137,10 @@ class MemoryEngine:
         check_keys(keys)
         return []
 
+    def heads(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return no heads, because whole records cost no more to read; see `Engine.heads`."""
+        return {}
+
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
         """Call `on_read` for each readable key; see `Engine.warm`."""
         check_warm(family, keys)

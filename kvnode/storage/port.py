@@ -97,7 +97,8 @@ class Reader(Protocol):
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
         """Return the value of each key in order, or None for an absent key.
 
-        A cached key costs about a microsecond. The GIL is released during disk reads.
+        A cached key costs about a microsecond. The GIL is released during disk reads. The caller
+        must verify a record's own checksums, because the engine may skip its own for a large one.
         """
         ...
 
@@ -198,6 +199,13 @@ class Engine(Reader, Protocol):
 
         The result may include absent keys. If the store fits in memory, it includes only the keys
         of large records, which are slow to read even from memory.
+        """
+        ...
+
+    def heads(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the first bytes of those large records for which that needs no disk read.
+
+        The bytes usually include the record's metadata. Any key may be left out.
         """
         ...
 

@@ -5,7 +5,8 @@ the pitfalls), and translates rocksdict's bare exceptions into storage errors by
 kvnode.storage.engine decides what a failure means for later writes.
 
 Invariants:
-- The write-ahead log and block checksums are never disabled, and RocksDB's repair is never run.
+- The write-ahead log is never disabled, and RocksDB's repair is never run.
+- Only `get_unverified` skips RocksDB's checksums, and no block that it reads enters the cache.
 - Nothing keeps the directory locked after `close`, because no iterator outlives its call.
 - A scan that ends early because of an error reports that error.
 """
@@ -178,7 +179,7 @@ class RocksStore:
 
     __slots__ = (
         "_ahead", "_cache", "_compactor", "_db", "_families", "_handles", "_options",
-        "_write_options", "has_chunks",
+        "_unverified", "_write_options", "has_chunks",
     )  # fmt: skip
 
     def __init__(
@@ -220,6 +221,7 @@ class RocksStore:
                 access_type=access.read_only(False) if read_only else access.read_write(),
             )
         self._families = [self._db.get_column_family(name) for name in columns]
+        self._unverified = [self._open_unverified(name) for name in columns]
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
         self.has_chunks = _CHUNKS in columns
         """Whether the store has the `CHUNKS` column family."""
@@ -241,6 +243,7 @@ class RocksStore:
         with _translated():
             self._db.create_column_family(_CHUNKS, self._options)
             self._families.append(self._db.get_column_family(_CHUNKS))
+            self._unverified.append(self._open_unverified(_CHUNKS))
             self._handles.append(self._db.get_column_family_handle(_CHUNKS))
         self.has_chunks = True
 
@@ -250,6 +253,20 @@ class RocksStore:
         try:
             # Always use the list form, which releases the GIL during disk reads.
             found: Any = self._families[family].get(wanted)
+        except Exception as error:
+            raise translate(error) from error
+        values: list[Found] = found
+        return values
+
+    def get_unverified(self, family: Family, keys: list[bytes]) -> list[Found]:
+        """Like `get`, but skip RocksDB's checksums, which take most of the time for a blob.
+
+        After damage, a result may be corrupt, outdated or wrongly absent. The caller must be able
+        to detect all three.
+        """
+        wanted: list[Any] = keys
+        try:
+            found: Any = self._unverified[family].get(wanted)
         except Exception as error:
             raise translate(error) from error
         values: list[Found] = found
@@ -417,13 +434,22 @@ class RocksStore:
         """Close the store and release its lock, even if RocksDB reports an error."""
         database = self._db
         # A remaining column family object would keep the directory locked.
-        self._families, self._handles, self.has_chunks = [], [], False
+        self._families, self._unverified, self._handles, self.has_chunks = [], [], [], False
         del self._db
         try:
             with _translated():
                 database.close()
         finally:
             del database  # else a traceback would keep the database object alive
+
+    def _open_unverified(self, name: str) -> rocksdict.Rdict:
+        """Return a second view of a column family, because a multi-get ignores per-call options."""
+        options = rocksdict.ReadOptions()
+        options.set_verify_checksums(False)
+        options.fill_cache(False)  # type: ignore[call-arg]
+        view = self._db.get_column_family(name)
+        view.set_read_options(options)
+        return view
 
     def _total(self, names: Iterable[str]) -> int:
         return sum(self.int_property(family, name) for family in self.families for name in names)

@@ -50,7 +50,9 @@ from kvnode.core.versions.record import (
     digest_of,
     encode,
     has_typed_version,
+    metadata_of,
     verified_digest,
+    verified_metadata,
     verify,
     visible_value,
 )
@@ -98,6 +100,7 @@ class RecordStore:
         "damaged",
         "disputed",
         "durable_turn",
+        "heads",
         "journal",
         "live_bytes",
         "marks",
@@ -159,6 +162,8 @@ class RecordStore:
         """For each partition that may have been rolled back, the key from which its CRDT records
         have not been checked yet (kvnode.core.jobs.integrity.rollback).
         """
+        self.heads: dict[StorageKey, bytes] = {}
+        """The metadata of large records, which digest reads need not fetch in this turn."""
         self._records: dict[StorageKey, bytes | None] = {}
         self._reaped: dict[StorageKey, bytes | None] = {}
         """For each fetched key, the timestamp and write ids that were kept when its tombstone was
@@ -239,6 +244,8 @@ class RecordStore:
         """End this iteration of the main loop, and return the write batch with all its changes."""
         batch = self.batch
         self.save(batch)
+        if self.heads:
+            self.heads.clear()
         if self.progress_id and (batch.changes or batch.ranges):
             progress = PROGRESS_FORMAT.pack(self.progress_id, self.turn)
             batch.changes.append((_META, PROGRESS, progress))
@@ -361,6 +368,21 @@ class RecordStore:
                 raise self._note_damage(key, exc) from exc
         return data
 
+    def offer_heads(self, heads: Mapping[bytes, bytes]) -> None:
+        """Accept the first bytes of large records for the turn that is about to begin."""
+        for name, head in heads.items():
+            key = StorageKey(name)
+            # A CRDT state may turn out to be unchecked, which only the fetched record shows.
+            if (metadata := verified_metadata(key, head)) and not has_typed_version(metadata):
+                self.heads[key] = metadata
+
+    def metadata(self, key: StorageKey) -> bytes | None:
+        """Return the verified metadata of the key's record. Raises as `peek` does."""
+        if key in self.heads and not (self.has_fetched(key) or self.is_dropped(key)):
+            return self.heads[key]
+        data = self.held(key)
+        return data and metadata_of(data)
+
     def visible_value(self, key: StorageKey) -> VisibleValue | None:
         """Return the key's value without decoding the whole record.
 
@@ -386,6 +408,8 @@ class RecordStore:
         Raises:
             UnreadableRecord: The record is damaged, or the disk failed to read it.
         """
+        if key in self.heads:
+            return digest_of(metadata) if (metadata := self.metadata(key)) else None
         data = self._read_raw(key)
         if not data:
             return None

@@ -468,7 +468,7 @@ class Replica(RecordStore):
         if now > request.deadline_us:
             return ReplicaReadReply(request.id, Status.REFUSED_LATE, _NOTHING, False)
         try:
-            data = self.held(request.key)
+            data = self.metadata(request.key) if request.metadata_only else self.held(request.key)
         except UncheckedRecord:
             # An abstention would be reported as damage, but this record is readable again soon.
             return ReplicaReadReply(request.id, Status.REFUSED_LOAD, _NOTHING, False)
@@ -479,8 +479,6 @@ class Replica(RecordStore):
         )
         is_proven = self.proofs.is_proven(self._partition(request.key))
         status = _DONE if is_proven else Status.UNPROVEN
-        if data and request.metadata_only:
-            data = metadata_of(data)
         return _new(
             ReplicaReadReply, (request.id, status, data or b"", passed, b"", self.is_behind)
         )

@@ -6,7 +6,7 @@ nothing, and the runtime may plan the same events several times.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from kvnode.core.base.codes import NEW_WRITES
@@ -42,9 +42,17 @@ class PrefetchKeys(NamedTuple):
 class PrefetchPlanner:
     """Determines which stored records, hints and tombstone entries a batch of events needs."""
 
-    __slots__ = ("_coordinator", "_fallback", "_jobs")
+    __slots__ = ("_coordinator", "_fallback", "_heads", "_jobs")
 
-    def __init__(self, coordinator: Coordinator, fallback: Fallback, jobs: Supervisor) -> None:
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        fallback: Fallback,
+        jobs: Supervisor,
+        heads: Container[StorageKey],
+    ) -> None:
+        """`heads` holds the keys whose metadata is known without a fetch."""
+        self._heads = heads
         self._coordinator = coordinator
         self._fallback = fallback
         self._jobs = jobs
@@ -88,7 +96,8 @@ class PrefetchPlanner:
             if owns(get.key, get.keyspace.copies):
                 keys[get.key] = None
         for digest in event.digests:
-            keys[digest.key] = None
+            if digest.key not in self._heads:
+                keys[digest.key] = None
         for put in event.puts:
             if owns(put.key, put.keyspace.copies):
                 keys[put.key] = None
@@ -112,7 +121,7 @@ class PrefetchPlanner:
         for read in event.reads:
             if read.is_fallback:
                 hints.update(dict.fromkeys(self._fallback.names_of(read.key)))
-            else:
+            elif not read.metadata_only or read.ballot or read.key not in self._heads:
                 keys[read.key] = None
         for put in event.forwards:
             if self._coordinator.owns(put.key, put.keyspace.copies):

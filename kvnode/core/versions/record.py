@@ -180,6 +180,15 @@ def metadata_of(data: bytes) -> bytes:
     return data[: metadata_end(data)]
 
 
+def verified_metadata(key: StorageKey, head: bytes) -> bytes | None:
+    """Return the metadata in a record's first bytes, or None if they are too few or damaged."""
+    try:
+        _check_head(key, head)
+    except (DamagedRecord, struct.error, IndexError):
+        return None
+    return metadata_of(head)
+
+
 class VisibleValue(NamedTuple):
     """The fields that a read returns from a record with a single version."""
 

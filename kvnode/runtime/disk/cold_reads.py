@@ -8,6 +8,8 @@ large value also waits until most of the value has been written (kvnode.runtime.
 Setting an operation aside costs more than a read from the operating system's page cache. If a turn
 needs nothing but a few cold records, it therefore first waits a moment for the reader thread.
 
+A digest read of a large record is not deferred if its first bytes (the head) are in memory.
+
 Invariants:
 - Every operation is submitted exactly once.
 - An operation is deferred at most once, even if its record is evicted from the cache again.
@@ -21,7 +23,7 @@ from typing import Any
 
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages.events import Event
+from kvnode.core.messages.events import ClientOps, Event, PeerRequests
 from kvnode.core.replica.hints import split_hint_key
 from kvnode.core.turns.backlog import Plan
 from kvnode.core.turns.event_split import split
@@ -48,6 +50,7 @@ class ColdReads:
         on_crash: Called with any exception that is not a storage error.
         precompute: Called in the reader thread with the deferred events and each record that was
             loaded for them.
+        on_heads: Receives the heads for the next turn, which changes what `plan` returns.
         wait_s: How long a turn that needs only a few cold records waits for them.
     """
 
@@ -61,6 +64,7 @@ class ColdReads:
         submit: Callable[[list[Event]], None],
         on_crash: Callable[[BaseException], None],
         precompute: Precompute = lambda *_: None,
+        on_heads: Callable[[dict[bytes, bytes]], None] = lambda _: None,
         wait_s: float = 0.0,
     ) -> None:
         self.readers = DiskReaders(engine, clock, threads, on_crash=on_crash)
@@ -68,6 +72,7 @@ class ColdReads:
         self._engine = engine
         self._plan = plan
         self._wait_s = wait_s
+        self._on_heads = on_heads
         self._submit = submit
         self._precompute = precompute
 
@@ -83,10 +88,16 @@ class ColdReads:
             keys = self._plan(events).records
         if not (keys_on_disk := self._engine.cold(Family.RECORDS, keys)):
             return events
-        is_alone = len(keys) == len(keys_on_disk) <= _BRIEF_KEYS
+        cold = frozenset(keys_on_disk)
+        if (compared := _compared_keys(events, cold)) and (heads := self._engine.heads(compared)):
+            self._on_heads(heads)
+            events = [*events]  # A new list makes the caller plan again.
+            keys = self._plan(events).records
+            if not (cold := cold.intersection(keys)):
+                return events
+        is_alone = len(keys) == len(cold) <= _BRIEF_KEYS
         if self._wait_s and is_alone and self.readers.warm_briefly(keys, self._wait_s):
             return events
-        cold = frozenset(keys_on_disk)
         now, later = split(events, lambda event: not cold.isdisjoint(self._plan([event]).records))
         self.readers.warm(
             sorted(cold), partial(self._submit, later), partial(self._precompute, later)
@@ -121,3 +132,14 @@ class ColdReads:
             )
 
         self._staging.begin(ends_of(event, needs), read)
+
+
+def _compared_keys(events: Sequence[Event], cold: frozenset[bytes]) -> list[bytes]:
+    """Return the cold keys of which a client or a peer requests only the digest or the metadata."""
+    keys: list[bytes] = []
+    for event in events:
+        if isinstance(event, ClientOps) and event.digests:
+            keys += [digest.key for digest in event.digests if digest.key in cold]
+        elif isinstance(event, PeerRequests) and event.reads:
+            keys += [read.key for read in event.reads if read.metadata_only and read.key in cold]
+    return keys

@@ -10,6 +10,7 @@ import os
 import random
 import shutil
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -139,6 +140,29 @@ def test_read_of_a_corrupt_block_rebuilds_the_store_under_the_same_pid(
     assert missing_on(nodes.store("n3"), {key.encode(): value_of(key) for key in _KEYS}) == []
     nodes.start("n3")
     assert not (folder / "store.old").exists(), "it is not needed any more"
+
+
+def test_flipped_bit_in_a_chunk_never_reaches_a_client_and_is_repaired(cluster: Cluster) -> None:
+    nodes, value = cluster(), random.Random(1).randbytes(500_000)
+    with nodes.client() as client:
+        client.put("large", value, w=3)
+    nodes.stop("n3")
+    # A retried put may have left unused chunks, so damage every chunk.
+    for blob in nodes.store("n3").glob("*.blob"):
+        for at in range(10_000, blob.stat().st_size - 1_000, 60_000):
+            flip_bit(blob, at)
+    nodes.start("n3")
+
+    def has_intact_value(quorum: int) -> bool:
+        # If the scrub finds the damage first, n3 restarts and refuses some of these gets.
+        with nodes.channel("n3") as channel:
+            answer = call(channel, "KV/Get", kv_pb2.GetRequest(key=b"large", r=quorum))
+        assert isinstance(answer, Refusal) or answer.value == value
+        return not isinstance(answer, Refusal)
+
+    for quorum in (1, 3):
+        until(partial(has_intact_value, quorum), within_s=60, what=f"a get with r = {quorum}")
+    until(lambda: "damaged" in nodes.log("n3"), within_s=60, what="reporting the damage")
 
 
 def test_node_whose_whole_store_is_unreadable_catches_up_from_its_peers(cluster: Cluster) -> None:

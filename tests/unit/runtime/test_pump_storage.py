@@ -12,7 +12,9 @@ import pytest
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import encode_key
 from kvnode.core.messages.events import (
+    ClientDigest,
     ClientOps,
+    DigestResult,
     ErrorCode,
     Failure,
     GetResult,
@@ -23,13 +25,14 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.replica import record_store
 from kvnode.core.turns import precompute
+from kvnode.core.versions.record import digest_of
 from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.runtime.pump import now_us
 from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenced, StorageFull
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.unit.core.builders import KEY, get
-from tests.unit.runtime.builders import Driven, turns
+from tests.unit.runtime.builders import Driven, turns, until
 from tests.unit.runtime.pump_events import ALONE, SESSION, alone, broken, read, soon, write
 
 
@@ -316,3 +319,27 @@ class SlowDisk:
         assert self.may_read.wait(10)
         if not self.forgets:
             self._warm(family, keys, on_read)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_digest_of_a_cold_record_needs_only_its_intact_head(
+    monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+) -> None:
+    driven = Driven(alone())
+    driven.node.coordinator.direct.has_met = True
+    driven.pump.submit(write(bytes(1_000), 1))
+    await until(lambda: driven.engine.written)
+    driven.sync()
+    await until(lambda: driven.post.to_clients)
+    (stored,) = driven.engine.multi_get(Family.RECORDS, [KEY])
+    assert isinstance(stored, bytes)
+    head = stored[:9] + bytes([stored[9] ^ is_damaged]) + stored[10:256]
+    monkeypatch.setattr(driven.engine, "heads", lambda _: {KEY: head})
+    driven.engine.faults.cold.add(KEY)
+    request = ClientDigest(2, KEY, ALONE, driven.node.replica.topology.epoch)
+    driven.pump.submit(ClientOps(SESSION, (), (), (request,)))
+    await until(lambda: len(driven.post.to_clients) == 2)
+    assert driven.post.to_clients[1][1] == DigestResult(2, digest_of(stored))
+    assert driven.pump.cold_reads.readers.read == int(is_damaged)
+    assert not driven.node.replica.heads, "a head is valid for one turn"
+    driven.pump.close()

@@ -483,6 +483,14 @@ def test_read_returns_only_metadata_if_the_request_allows_it() -> None:
     assert owner.replica.on_read(request, NOW).record == metadata_of(encode(KEY, state))
 
 
+def test_fetched_record_takes_precedence_over_its_head() -> None:
+    state = record(version("b2"))
+    owner = ReplicaRig().holding(state)
+    owner.begin()
+    owner.replica.offer_heads({KEY: encode(KEY, record(version("b1")))})
+    assert owner.replica.metadata(KEY) == metadata_of(encode(KEY, state))
+
+
 @pytest.mark.parametrize("damage", ["unreadable", "flipped", "cut"])
 def test_read_of_an_unreadable_record_abstains_instead_of_returning_absent(damage: str) -> None:
     owner = ReplicaRig().holding(record(version("b1")))
