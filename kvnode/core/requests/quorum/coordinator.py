@@ -321,7 +321,11 @@ class Coordinator:
         if ops.now >= self._reads_until or len(self._reads) >= COUNTED_KEYS_MAX:
             self._reads, self._reads_until = {}, ops.now + 1_000_000
         reads = self._reads[request.key] = self._reads.get(request.key, 0) + 1
-        reachable = ops.nearest(owners if reads < HOT_READS or strict else in_turn(owners, reads))
+        preferred = owners
+        if reads >= HOT_READS and not strict:
+            own = [node for node in owners if node == self._replica.number]
+            preferred = (*own, *in_turn([node for node in owners if node not in own], reads))
+        reachable = ops.nearest(preferred)
         if route.regions:
             reachable = _majorities_first(reachable, route.regions)
         self._hedging.earn()

@@ -748,4 +748,4 @@ def test_reads_of_a_hot_key_ask_both_other_replicas() -> None:
         rig.get()
         asked += rig.out.peers
     assert len({*asked[:100]}) == 1
-    assert [asked.count(node) > 120 for node in {*asked}] == [True, True]
+    assert [asked.count(node) > 200 for node in {*asked}] == [True, True]
