@@ -118,7 +118,7 @@ class Coordinator:
         )  # fmt: skip
         self._hedging = Hedging(limits)
         self._reads: dict[StorageKey, int] = {}
-        """The number of reads of each key in the second that ends at `_reads_until`."""
+        """The reads of each key in this second, plus half the earlier count of a hot key."""
         self._reads_until = 0
         self._own_reads: list[ReplicaRead] = []
         self.usage, self.internal = self._ops.usage, self._ops.internal
@@ -319,7 +319,8 @@ class Coordinator:
         if route.r != request.r:
             request = request._replace(r=route.r)
         if ops.now >= self._reads_until or len(self._reads) >= COUNTED_KEYS_MAX:
-            self._reads, self._reads_until = {}, ops.now + 1_000_000
+            self._reads = {key: n // 2 for key, n in self._reads.items() if n >= HOT_READS}
+            self._reads_until = ops.now + 1_000_000
         reads = self._reads[request.key] = self._reads.get(request.key, 0) + 1
         preferred = owners
         if reads >= HOT_READS and not strict:
