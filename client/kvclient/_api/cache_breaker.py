@@ -4,7 +4,7 @@ After a call has failed, a background thread reads a sample of keys until most o
 No request of the application waits for these probes.
 
 Invariants:
-- Reads are skipped from the first failure. A skipped write can leave a stale value behind, so
+- Reads are skipped from the first failed read. A skipped write can leave a stale value behind, so
   writes are skipped only once a probe has confirmed the outage.
 - Errors that waiting does not remove, such as a wrong password, are raised.
 """
@@ -41,16 +41,17 @@ class CacheBreaker(ForkAware):
     def renew(self) -> None:
         """Forget any outage. A forked child does not inherit the thread that would end it."""
         self._probing = threading.Lock()
-        self._is_confirmed = False
+        self._is_confirmed = self._has_read_failed = False
 
     def run(self, call: Callable[[CacheStore], T], fallback: T, *, is_read: bool) -> T:
         """Return the result of a call, or `fallback` if the cluster cannot serve it."""
         notice_fork()
-        if self._is_confirmed or (is_read and self._probing.locked()):
+        if self._is_confirmed or (is_read and self._has_read_failed and self._probing.locked()):
             return fallback
         try:
             return call(self._store)
         except TRANSIENT as error:
+            self._has_read_failed |= is_read
             if self._probing.acquire(blocking=False):
                 try:
                     Repeater(self._probe, 0, name="kvclient cache probe")
@@ -69,6 +70,7 @@ class CacheBreaker(ForkAware):
                 log.warning("the cache %s is available again", self._store.keyspace)
             self._is_confirmed = is_down
             if not is_down:
+                self._has_read_failed = False
                 self._probing.release()
         return _PROBE_PAUSE_S if is_down else None
 

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
+from kvclient._base.closed_loops import discard_tasks
 from kvclient._base.forks import in_this_process, leave, notice_fork, survive
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_connection_base import LEAST_S, AsyncConnectionBase, Work
@@ -48,6 +49,12 @@ class _LoopState:
 
 
 _LoopStates = dict[asyncio.AbstractEventLoop | None, _LoopState]
+
+
+def _drop_closed(states: _LoopStates) -> None:
+    for ended in [each for each in [*states] if each and each.is_closed()]:
+        discard_tasks(ended)
+        states.pop(ended, None)
 
 
 def _lose(states: _LoopStates) -> None:
@@ -88,6 +95,8 @@ class AsyncConnection(AsyncConnectionBase):
         self.claim_cursors = ClaimCursors()
         self._finalizer = weakref.finalize(self, in_this_process(partial(_lose, self._states)))
         self._finalizer.atexit = False
+        # This finalizer also runs at exit.
+        weakref.finalize(self, in_this_process(partial(_drop_closed, self._states)))
 
     def renew(self) -> None:
         """In a forked child, drop the parent's connections. The next call reconnects."""
@@ -101,8 +110,7 @@ class AsyncConnection(AsyncConnectionBase):
         with self._lock:
             state = self._states.get(loop)
             if state is None or (state.connector.is_closed and not self._is_closed):
-                for ended in [each for each in self._states if each and each.is_closed()]:
-                    del self._states[ended]
+                _drop_closed(self._states)
                 connector = Connector(
                     self._seeds,
                     session=self._session,

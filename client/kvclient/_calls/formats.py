@@ -88,6 +88,8 @@ class Format(Generic[T]):
 
     def encode(self, value: T, dump: Callable[[T], bytes] | None = None) -> bytes:
         """Return a value as it is stored, or raise TypeError or InvalidRequest."""
+        if value is DELETE:
+            raise TypeError("kvclient.DELETE is only for the `change` of an update: call delete()")
         try:
             return (dump or self.dump)(value)
         except (ValueError, RecursionError) as error:

@@ -262,9 +262,11 @@ def _remedy(value: object, restored: object) -> str:
         return (
             f"its type would be {type(restored).__name__}, so declare it as {type(value).__name__}"
         )
+    if isinstance(value, dict) and not all(isinstance(name, str) for name in value):
+        return "its keys would be text, so declare their type, as in dict[int, str]"
     return (
-        "it must not be NaN or excluded, and a validator or __post_init__ must leave its own "
-        "result as it is"
+        "JSON must hold all of it, it must not be NaN, excluded or init=False, and a validator or "
+        "__post_init__ must leave its own result as it is"
     )
 
 

@@ -4,8 +4,8 @@ In a rolling deploy, old code updates values that new code has written. The unkn
 that the stored JSON has, but the encoding of the decoded value has not. Each returns to the object
 that takes its owner's place, provided that this object has the same class.
 
-In a list, an element takes the place of the same object, or else of an equal one, or else of the
-only one with the same first field. Any other element is new, and inherits nothing.
+An object keeps its fields wherever it moves. In a list, another object takes the place of an equal
+one, or else of the one with the same identifying field. Any other element inherits nothing.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def original(value: Any, plain: Any, stored: Any) -> Original:
             found.parts[name] = original(part, plain[name], stored_part)
     elif isinstance(plain, list) and isinstance(stored, list):
         # A validator or a set may have reordered the elements.
-        first = next((next(iter(it)) for it in plain if it and isinstance(it, dict)), "")
-        places = _paired(_unique_labels(plain, first), _unique_labels(stored, first))
+        name = _identifying_field(plain)
+        places = _paired(_unique_labels(plain, name), _unique_labels(stored, name))
         is_in_order = len(plain) == len(stored) and all(at == to for at, to in places.items())
         for at, part in enumerate(_elements(value, plain)):
             to = at if is_in_order else places.get(at)
@@ -56,24 +56,42 @@ def original(value: Any, plain: Any, stored: Any) -> Original:
 
 def unknown_fields(old: Original, value: Any, plain: Any) -> Iterator[UnknownField]:
     """Yield the unknown fields that belong into `plain`, which is the JSON of a changed value."""
-    if isinstance(plain, dict) and isinstance(old.plain, dict) and type(value) is type(old.value):
+    by_id, unvisited = {}, [old]
+    while unvisited:
+        part = unvisited.pop()
+        unvisited += part.parts.values()
+        if part.parts and part.value is not None:
+            by_id[id(part.value)] = part
+    return _inherited(by_id, old, value, plain)
+
+
+def _inherited(
+    by_id: Mapping[int, Original], before: Original | None, value: Any, plain: Any
+) -> Iterator[UnknownField]:
+    old = by_id.get(id(value), before)
+    if isinstance(plain, dict):
+        if old is None or not isinstance(old.plain, dict) or type(value) is not type(old.value):
+            old = Original(value, plain)
         for name, content in old.unknown.items():
             yield UnknownField(plain, name, content)
         for name, part in _fields(value, plain).items():
-            if name in old.parts:
-                yield from unknown_fields(old.parts[name], part, plain[name])
-    elif isinstance(plain, list) and isinstance(old.plain, list):
+            yield from _inherited(by_id, old.parts.get(name), part, plain[name])
+    elif isinstance(plain, list):
+        elements = [*old.parts.values()] if old and isinstance(old.plain, list) else []
         new = [*map(Original, _elements(value, plain), plain)]
-        for before, after in _successors([*old.parts.values()], new):
-            yield from unknown_fields(before, after.value, after.plain)
+        for element, after in _successors(elements, new):
+            yield from _inherited(by_id, element, after.value, after.plain)
 
 
-def _successors(old: list[Original], new: list[Original]) -> Iterator[tuple[Original, Original]]:
-    """Pair the elements of a list with those that have taken their places."""
+def _successors(
+    old: list[Original], new: list[Original]
+) -> Iterator[tuple[Original | None, Original]]:
+    """Pair each new element of a list with the one whose place it has taken, or with None."""
+    name = _identifying_field([each.plain for each in old])
     rules: list[Callable[[list[Original]], Sequence[Hashable]]] = [
         lambda elements: [None if each.value is None else id(each.value) for each in elements],
         lambda elements: [repr(each.plain) for each in elements],
-        lambda elements: _unique_labels([each.plain for each in elements]),
+        lambda elements: _unique_labels([each.plain for each in elements], name),
     ]
     for labels in rules:
         places = _paired(labels(old), labels(new))
@@ -81,6 +99,7 @@ def _successors(old: list[Original], new: list[Original]) -> Iterator[tuple[Orig
         taken = {*places.values()}
         old = [each for at, each in enumerate(old) if at not in places]
         new = [each for at, each in enumerate(new) if at not in taken]
+    yield from ((None, each) for each in new)
 
 
 def _paired(ours: Sequence[Hashable], theirs: Sequence[Hashable]) -> dict[int, int]:
@@ -92,12 +111,21 @@ def _paired(ours: Sequence[Hashable], theirs: Sequence[Hashable]) -> dict[int, i
     return {at: free[label].popleft() for at, label in enumerate(ours) if free[label]}
 
 
-def _unique_labels(elements: list[Any], name: str = "") -> list[str | None]:
-    """Label JSON objects by one field, by default their first. A repeated label becomes None."""
-    labels = [
-        repr(each.get(name or next(iter(each)))) if each and isinstance(each, dict) else None
-        for each in elements
-    ]
+def _identifying_field(elements: list[Any]) -> str | None:
+    """Return a field that differs among JSON objects: preferably an id, and otherwise a text."""
+    objects = [each for each in elements if isinstance(each, dict)]
+    first = objects[0] if objects else {}
+
+    def rank(name: str) -> tuple[bool, bool]:
+        return name.rpartition("_")[2] != "id", not isinstance(first[name], str)
+
+    names = sorted(first, key=rank)
+    return next((name for name in names if None not in _unique_labels(objects, name)), None)
+
+
+def _unique_labels(elements: list[Any], name: str | None) -> list[str | None]:
+    """Label JSON objects by one field. A missing or repeated label becomes None."""
+    labels = [repr(it[name]) if isinstance(it, dict) and name in it else None for it in elements]
     counts = Counter(labels)
     return [label if counts[label] == 1 else None for label in labels]
 

@@ -224,3 +224,35 @@ def test_an_ignored_outage_is_a_miss_except_for_sessions(node):
         cache.incr("kept")
     node.start()
     until(lambda: cache.get("kept"))
+
+
+_MANUAL_LOOPS = """
+import asyncio, gc, sys
+import kvclient
+
+db = kvclient.AsyncClient(sys.argv[1], timeout=60)
+for _ in range(3):
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(db.put("manual", b"1"))
+    loop.run_until_complete(db.hash("manual hash").put("a", b"1"))
+    loop.close()
+    gc.collect()
+"""
+
+
+def test_loops_that_are_closed_by_hand_leave_no_complaints(node):
+    run(_MANUAL_LOOPS, node)
+
+
+def test_a_failed_write_alone_does_not_turn_reads_into_misses(node, monkeypatch):
+    def fail(_):
+        raise kvclient.Overloaded("too many large values")
+
+    cache = KvnodeCache(f"kvnode://{node.seeds}?timeout=60", {"OPTIONS": {"ignore_outages": True}})
+    cache.set("hit", 1)
+    probed = threading.Event()
+    monkeypatch.setattr(cache._breaker, "_is_unreadable", lambda _: not probed.wait(60))
+    cache._breaker.run(fail, None, is_read=False)
+    found = cache.get("hit")
+    probed.set()
+    assert found == 1

@@ -79,3 +79,22 @@ def test_a_merge_keeps_the_fields_of_all_siblings_and_prefers_the_chosen_one():
     siblings = [json.dumps(each).encode() for each in (TEA | {"gift": True}, FIGS)]
     merge = model_format(Line).encode_merge("k", lambda lines: lines[1])
     assert json.loads(merge(siblings)) == FIGS | {"gift": True}
+
+
+def test_an_object_that_moves_takes_its_fields_along():
+    stored = {"cart": [TEA], "saved": [FIGS]}
+    found = updated(dict[str, list[Line]], stored, lambda old: {"saved": [*old["cart"]]})
+    assert found == {"saved": [TEA]}
+    assert updated(dict[str, Line], {"a": TEA, "b": FIGS}, lambda old: {"b": old["a"]}) == {
+        "b": TEA
+    }
+
+
+def test_a_text_identifies_an_element_rather_than_a_number_before_it():
+    @dataclass
+    class Counted:
+        count: int
+        item: str
+
+    found = updated(list[Counted], [TEA, FIGS], lambda _: [Counted(1, "milk"), Counted(2, "figs")])
+    assert found == [{"count": 1, "item": "milk"}, FIGS | {"count": 2}]
