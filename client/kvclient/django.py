@@ -135,6 +135,8 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Atomically add to an integer, keep its expiry, and return the sum.
 
+        In an ignored outage the result is `delta`, so that `incr` after a failed `add` is no error.
+
         Raises:
             ValueError: The key is absent.
             TypeError: The value, `delta` or their sum is not a signed 64-bit integer.
@@ -143,16 +145,13 @@ class KvnodeCache(BaseCache):  # type: ignore[misc]
         if not NUMBER_MIN <= operator.index(delta) <= NUMBER_MAX:
             raise TypeError(f"delta must be a 64-bit integer, got {delta!r}")
         try:
-            total = self._run([key], lambda store: store.incr(name, delta), None)
+            return self._run([key], lambda store: store.incr(name, delta), delta)
         except ConditionFailed as failure:
             if not failure.version:
                 raise ValueError(f"Key '{key}' not found") from None
             raise TypeError(
                 f"cannot add {delta} to {key!r}: its value and the sum must be 64-bit integers"
             ) from None
-        if total is None:
-            raise ValueError(f"Key '{key}' not found, because the cache is unavailable")
-        return total
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key, and return whether it existed."""

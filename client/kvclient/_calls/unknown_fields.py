@@ -45,8 +45,8 @@ def original(value: Any, plain: Any, stored: Any) -> Original:
             found.parts[name] = original(part, plain[name], stored_part)
     elif isinstance(plain, list) and isinstance(stored, list):
         # A validator or a set may have reordered the elements.
-        name = _identifying_field(plain)
-        places = _paired(_unique_labels(plain, name), _unique_labels(stored, name))
+        label = _identifying_field(plain)
+        places = _paired(_unique_labels(plain, label), _unique_labels(stored, label))
         is_in_order = len(plain) == len(stored) and all(at == to for at, to in places.items())
         for at, part in enumerate(_elements(value, plain)):
             to = at if is_in_order else places.get(at)

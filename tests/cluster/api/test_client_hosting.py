@@ -220,8 +220,7 @@ def test_an_ignored_outage_is_a_miss_except_for_sessions(node):
     assert (cache.get_many(["kept"]), cache.set_many({"k": 1})) == ({}, ["k"])
     assert not (cache.add("k", 1) or cache.touch("k") or cache.delete("k") or "kept" in cache)
     assert cache.get_or_set("k", 7) == 7
-    with pytest.raises(ValueError, match="not found"):
-        cache.incr("kept")
+    assert cache.incr("kept", 5) == 5
     node.start()
     until(lambda: cache.get("kept"))
 
