@@ -66,6 +66,8 @@ class ClusterView:
     up: Collection[int]
     """The reachable members, including this one."""
     min_free_bytes: int = MIN_FREE_BYTES
+    transfer_bytes_per_s: float = float("inf")
+    """The configured limit on the rate at which a node receives partitions."""
     copy_s: float = 0.0
     """The minimum time in seconds to transfer one partition, estimated from its number of
     records.

@@ -113,6 +113,8 @@ def plan(
             _check_free_space(members[number], copies * one, view)
     most = max(received.values(), default=0)
     idle_s = max(most * one / TRANSFER_BYTES_PER_S, most * view.copy_s)
+    busy_s = idle_s * TRANSFER_BYTES_PER_S / TRANSFER_BUSY_BYTES_PER_S
+    least_s = most * one / view.transfer_bytes_per_s
     steps_s = _STEPS_S if most else 0.0
     return Plan(
         epoch=topology.epoch,
@@ -129,8 +131,8 @@ def plan(
         copies=received.total(),
         copies_total=sum(map(len, ends)),
         bytes=received.total() * one,
-        seconds_idle=math.ceil(steps_s + idle_s),
-        seconds_busy=math.ceil(steps_s + idle_s * TRANSFER_BYTES_PER_S / TRANSFER_BUSY_BYTES_PER_S),
+        seconds_idle=math.ceil(steps_s + max(idle_s, least_s)),
+        seconds_busy=math.ceil(steps_s + max(busy_s, least_s)),
         warnings=tuple(_warnings(topology, after, view, received)),
     )
 

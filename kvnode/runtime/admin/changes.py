@@ -189,6 +189,7 @@ class ChangeCalls:
             view,
             statuses={**view.statuses, **running},
             up={*view.up, *pending},
+            transfer_bytes_per_s=self._node.limits.transfer_bytes_per_s,
             copy_s=self._copy_s(),
         )
 

@@ -27,10 +27,8 @@ SLICE_BUSY, SLICE_BUSY_BYTES = 256, 1 << 18
 """The most records and bytes in a streamed batch while the node or its peer serves clients. The
 batch is smaller than usual, because client requests wait while it is read and stored.
 """
-RECORD_S = 40e-6
-"""The receiver's CPU time in seconds for one streamed record of 1,000 bytes: 30 µs to store it, and
-10 µs to compare it afterwards.
-"""
+RECORD_S = 20e-6
+"""The receiver's time in seconds for one small streamed record (`python -m bench.bulk join`)."""
 SOURCE_US = 5_000_000
 """How many microseconds a new replica waits to stream from the owner that it replaces, before it
 streams from other owners.

@@ -55,6 +55,12 @@ def test_time_estimate_accounts_for_many_small_records() -> None:
     assert plan(born(), [RemoveNode("n4"), SIX], known).seconds_idle == 2 + 153 * 5
 
 
+def test_time_estimate_respects_the_configured_rate() -> None:
+    known = replace(view(born()), transfer_bytes_per_s=ONE / 128)
+    found = plan(born(), [RemoveNode("n4"), SIX], known)
+    assert found.seconds_idle == found.seconds_busy == 2 + 153 * 128
+
+
 def test_plan_without_enough_disk_space_is_refused_with_the_sizes() -> None:
     words = (
         "n6 has too little free space for the 10.4 GB that it would receive: 13.0 "
