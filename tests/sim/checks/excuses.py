@@ -113,9 +113,9 @@ class Excuse(StrEnum):
        the first write in a power failure.
 
     Keys that only other nodes, or the restarted node, have written are not affected. Each affected
-    key keeps one tombstone on each replica: about 200 bytes for a lock that was taken once, and up
-    to 11 kB for a busy one. No command removes it, because the missing write could be an older
-    value of the key, which a hint or an old disk could still bring back.
+    key keeps one tombstone on each replica, whose size is in docs/internals/anti-entropy.md. No
+    command removes it, because the missing write could be an older value of the key, which a hint
+    or an old disk could still bring back.
     """
     COUNTER_CLOCK_SKEW = "counter-clock-skew"
     """A client's last increment reaches no replica or fallback node within the grace period.
