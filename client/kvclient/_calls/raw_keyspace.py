@@ -1,7 +1,7 @@
 """Access to a keyspace in its stored form, for backups and for writing large values in parts.
 
 A scan holds at most nine pages in memory. Restoring a record is idempotent.
-docs/use/other-languages.md describes the stored forms.
+docs/internals/storage-format.md describes the stored forms.
 """
 
 from __future__ import annotations
