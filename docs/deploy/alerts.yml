@@ -140,7 +140,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The certificate authority of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          action: Rotate the authority, beginning with `kvnode certs --rotate start` (docs/certificates.md).
+          action: Rotate the authority, beginning with `kvnode certs --rotate start` (docs/operate/certificates.md).
 
       - alert: KvnodeCertificateReloadFailed
         expr: kvnode_certificate_reload_failed > 0

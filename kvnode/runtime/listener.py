@@ -14,7 +14,7 @@ Invariants:
 - Every connection ends with the listener, after GOAWAY.
 - A caller that uses TLS with a plaintext node, or the reverse, gets an error that says so.
 
-See docs/decisions/0018-streams.md.
+See docs/decisions/0018-own-grpc-transport.md.
 """
 
 from __future__ import annotations

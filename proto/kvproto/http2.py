@@ -2,7 +2,8 @@
 
 With gRPC's C core, each message costs each end about 0.2 ms and two thread switches, and an
 operation between nodes consists of little else. A connection with a single stream needs very little
-of HTTP/2, and this implementation costs a tenth as much (docs/decisions/0018-streams.md).
+of HTTP/2, and this implementation costs a tenth as much.
+See docs/decisions/0018-own-grpc-transport.md.
 
 Invariants:
 - Any gRPC implementation understands what is sent, and whatever gRPC's C core sends is understood.

@@ -4,7 +4,7 @@ The client's `update` marks its writes, so that conflict resolution never discar
 mark is a prefix of the write id. Every release preserves write ids in replication, hints, touches
 and backups, so a version keeps its mark even if it passes through an older node.
 
-See docs/decisions/0041-mergeable-writes.md.
+See docs/decisions/0041-updates-are-never-settled.md.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ def test_commands_are_valid_exactly_as_written(page):
 def test_commands_for_issuing_certificates_create_the_stated_files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.toml").write_text('node = [{ id = "n1", address = "127.0.0.1:7001" }]\n')
-    page = (DOCS / "certificates.md").read_text("utf-8")
+    page = (DOCS / "operate/certificates.md").read_text("utf-8")
     section = page.partition("\n## Issuing\n")[2].partition("\n## ")[0]
     for words in commands(section.replace("10.0.0.6", "127.0.0.1")):
         assert main(words) == 0, words

@@ -7,7 +7,7 @@ began. Three variants are compared:
 
 - Replicas only apply their rule for accepting a write.
 - The put is also repeated with a higher timestamp if it meets a newer sibling
-  (docs/decisions/0004-newer-rival-restamping.md).
+  (docs/decisions/0004-put-repeated-with-higher-timestamp.md).
 - The state that acknowledgements return is also sent to the w replicas before the put succeeds.
 """
 

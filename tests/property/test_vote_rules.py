@@ -1,6 +1,6 @@
 """Tests that repair does not change the winner of a conflict.
 
-The rule is described in docs/decisions/0006-votes-are-kept-where-cast.md. The histories are
+The rule is described in docs/decisions/0006-replicas-store-their-own-votes.md. The histories are
 random writes of one key on three replicas by three clients, with lost and late frames, network
 partitions and hints, followed by repair in a random order. A *change* is a read of all replicas
 that differs from the previous one although only repair, handoff or late frames came between.

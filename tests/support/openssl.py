@@ -1,4 +1,4 @@
-"""A certificate authority created with `openssl`, using the commands in docs/certificates.md."""
+"""A certificate authority created with the `openssl` commands in docs/operate/certificates.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/certificates.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/operate/certificates.md"
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 
 

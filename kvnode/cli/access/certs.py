@@ -3,7 +3,7 @@
 The command can be run again at any time. It leaves a good certificate alone, and a renewal changes
 only the dates. It never replaces the key of a node or user, nor a certificate that it cannot
 account for: such a file is reported with the cause. Every certificate that it lists as good was
-read back from the disk and passed the checks that a node applies. See docs/certificates.md.
+read back from the disk and passed the checks that a node applies. See docs/operate/certificates.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 The files are read again when they change, so a renewal needs no restart. A node starts only with
 files that pass kvnode.runtime.access.certificate_checks. Later files that fail the checks raise an
 alarm, and the previous ones stay in use. The node's port, its HTTP port and its outgoing
-connections switch together, and open connections are not affected. See docs/certificates.md.
+connections switch together, and open connections are not affected.
+See docs/operate/certificates.md.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ SOON = timedelta(days=30)
 _POLL_S = 5.0
 _REPEAT_ALARM_S = 86_400.0
 _RENEW = "run `kvnode certs` where ca.key is, or ask your own CA, and copy the files here"
-_ROTATE = "rotate the certificate authority as docs/certificates.md describes"
+_ROTATE = "rotate the certificate authority as docs/operate/certificates.md describes"
 
 
 @dataclass(frozen=True, slots=True)

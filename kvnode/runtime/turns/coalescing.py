@@ -10,7 +10,7 @@ Invariants:
 - The gap is 0 if there are enough CPUs, or if the operating system does not report waiting time.
 - The gap never exceeds a fifth of `failover_ms`, after which peers suspect the node.
 
-See docs/decisions/0026-turns-are-coalesced.md.
+See docs/decisions/0026-more-events-per-turn.md.
 """
 
 from __future__ import annotations

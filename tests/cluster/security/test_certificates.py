@@ -1,4 +1,4 @@
-"""The procedures of docs/certificates.md on real nodes, with a client writing and a node killed.
+"""The procedures of docs/operate/certificates.md on real nodes, under load and with a kill.
 
 Each node has a directory of its own with only its own files, as on separate machines.
 """

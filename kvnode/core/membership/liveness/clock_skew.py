@@ -16,7 +16,7 @@ until a majority of all members confirm the time now, because an isolated node c
 its clock has jumped or was corrected.
 
 All clocks are stored as offsets from this node's monotonic time, so the node notices a jump of its
-own clock in the very next turn. See docs/decisions/0021-whose-time-counts.md.
+own clock in the very next turn. See docs/decisions/0021-majority-of-clocks.md.
 """
 
 from __future__ import annotations

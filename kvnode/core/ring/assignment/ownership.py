@@ -19,7 +19,7 @@ A repeated assignment moves nothing, because rounding favours the nodes that alr
 the quotas equal the current ownership. Where racks keep a position uneven, the existing choice is
 already a maximum matching, and the remaining nodes stay where they were.
 
-See docs/decisions/0002-ownership.md.
+See docs/decisions/0002-partitions-in-small-groups.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ Invariants:
   regions, and splitting one moves much of its data.
 - Placing the same members again moves nothing.
 
-See docs/decisions/0002-ownership.md.
+See docs/decisions/0002-partitions-in-small-groups.md.
 """
 
 from __future__ import annotations
