@@ -1,6 +1,7 @@
 """Picks the main comparisons from the result files, for the table in the README.
 
-A comparison with etcd is left out unless one file has measured both stores.
+The table has at most eight rows, and keeps those in which kvnode is behind. A comparison with etcd
+is left out unless one file has measured both stores.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from typing import Any, TypeAlias
 
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
-from kvproto.formatting import listed
 
 Json: TypeAlias = Mapping[str, Any]
 Rows: TypeAlias = Iterator[tuple[str, str, str]]
@@ -22,7 +22,8 @@ Rows: TypeAlias = Iterator[tuple[str, str, str]]
 _README_HEAD = "| measurement | kvnode | etcd |\n|---|---:|---:|\n"
 _PRECISE_MS = 10
 """Shorter latencies are shown with decimals."""
-_NOT_MEASURED = "not measured"
+_SMALL_BYTES = 100
+"""The size of the values in every row that names no other."""
 _STORES = ("kvnode", "etcd")
 
 
@@ -51,7 +52,7 @@ def _ms(value: float) -> str:
 def _with_etcd(title: str, runs: Sequence[Json], figure: Callable[[Json], float]) -> Rows:
     """Yield the medians of a figure, if both stores have runs."""
     ours, theirs = ([figure(run) for run in runs if run["system"] == store] for store in _STORES)
-    shown = _ms if figure in (_p50_ms, _worst_ms) else _count
+    shown = _ms if figure is _p50_ms else _count
     if ours and theirs:
         yield title, shown(median(ours)), shown(median(theirs))
 
@@ -69,40 +70,30 @@ def _rate(run: Json) -> float:
     return float(_latencies(run).total / run["elapsed_s"])
 
 
-def _worst_ms(run: Json) -> float:
-    return float(run["outage"]["worst_ms"])
-
-
 def _workloads(document: Json) -> Rows:
-    def runs(workload: str, in_flight: int) -> list[Json]:
-        wanted = {"workload": workload, "in_flight": in_flight, "value_bytes": 100, "rate": None}
+    def runs(workload: str, in_flight: int, size: int = _SMALL_BYTES) -> list[Json]:
+        wanted = {"workload": workload, "in_flight": in_flight, "value_bytes": size, "rate": None}
         return [run for run in document["runs"] if wanted.items() <= run["job"].items()]
 
+    largest = max(run["job"]["value_bytes"] for run in document["runs"])
     if document["settings"].get("generator") == "own":
-        for in_flight in (16, 1024):
-            title = f"puts per second, {in_flight:,} in flight, each store's own benchmark"
-            yield from _with_etcd(title, runs("put", in_flight), _rate)
-        return
-    for name in ("put", "get"):
-        yield from _with_etcd(f"median latency of a single {name}", runs(name, 1), _p50_ms)
-    for name in ("put", "get"):
-        yield from _with_etcd(f"{name}s per second, 128 in flight", runs(name, 128), _rate)
+        yield from _with_etcd("puts per second, 1,024 at a time", runs("put", 1024), _rate)
+    elif largest > _SMALL_BYTES:
+        title = f"puts of {largest / 1000:g} kB per second, 16 at a time"
+        yield from _with_etcd(title, runs("put", 16, largest), _rate)
+    else:
+        for name in ("put", "get"):
+            yield from _with_etcd(f"median latency of a {name}", runs(name, 1), _p50_ms)
 
 
 def _compare_and_set(document: Json) -> Rows:
-    single, contended = (
-        [run for run in document["runs"] if (run["method"], run["callers"]) == ("CAS", callers)]
-        for callers in (1, 50)
-    )
-    yield from _with_etcd("median latency of a single compare-and-set", single, _p50_ms)
-    title = "compare-and-sets per second, 50 callers on one key"
-    yield from _with_etcd(title, contended, lambda run: run["updates_per_s"])
+    runs = [run for run in document["runs"] if (run["method"], run["callers"]) == ("CAS", 1)]
+    yield from _with_etcd("median latency of a compare-and-set", runs, _p50_ms)
 
 
 def _failover(document: Json) -> Rows:
-    runs, when = document["runs"], "when a node is killed"
-    yield from _with_etcd(f"failed operations {when}", runs, lambda run: run["outage"]["failed"])
-    yield from _with_etcd(f"slowest operation {when}", runs, _worst_ms)
+    title = "failed requests when a node (in etcd, the leader) is killed"
+    yield from _with_etcd(title, document["runs"], lambda run: run["outage"]["failed"])
 
 
 def _worst_p99(rows: Sequence[Json]) -> str:
@@ -113,25 +104,23 @@ def _worst_p99(rows: Sequence[Json]) -> str:
 
 
 def _sick_node(document: Json) -> Rows:
-    """Compare the stores in the sicknesses that both had, and add kvnode's worst case in all."""
+    """Compare the stores in the sicknesses that both had, in which a process or its disk hangs."""
     ours, theirs = ([row for row in document["rows"] if row["store"] == each] for each in _STORES)
     names = [row["sickness"] for row in theirs]
+
+    def cell(rows: Sequence[Json]) -> str:
+        return f"{_count(sum(row['failed'] for row in rows))}; {_worst_p99(rows)}"
+
     if alike := [row for row in ours if row["sickness"] in names]:
-        when = f"with one sick node ({listed([name.replace('_', ' ') for name in names])})"
-        failed = [_count(sum(row["failed"] for row in rows)) for rows in (alike, theirs)]
-        yield f"failed operations {when}", failed[0], failed[1]
-        yield "worst p99 latency in those runs", _worst_p99(alike), _worst_p99(theirs)
-    if len(ours) > len(alike):
-        title = f"failed operations and worst p99 latency over {len(ours)} kinds of sick node"
-        total = _count(sum(row["failed"] for row in ours))
-        yield title, f"{total} and {_worst_p99(ours)}", _NOT_MEASURED
+        title = "failed requests when that node hangs; p99 latency of successful ones after 2 s"
+        yield title, cell(alike), cell(theirs)
 
 
 def _scale_out(document: Json) -> Rows:
-    nodes = max(row["nodes"] for row in document["rows"])
-    ratios = {row["call"]: row["ratio"] for row in document["rows"] if row["nodes"] == nodes}
-    title = f"puts and gets per second of {nodes} nodes, against as many in clusters of three"
-    yield title, f"{ratios['put']:.2f}x and {ratios['get']:.2f}x", _NOT_MEASURED
+    puts = (row for row in document["rows"] if row["call"] == "put")
+    row = max(puts, key=lambda each: each["nodes"])
+    title = f"put throughput of {row['nodes']} nodes, as a share of linear scaling"
+    yield title, f"{row['ratio']:.0%}", "not measured"
 
 
 _PICKERS = {

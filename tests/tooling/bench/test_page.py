@@ -106,6 +106,8 @@ def test_published_page_and_readme_match_the_result_files_and_plots() -> None:
     assert page.render(documents, only=plots)[0] == published
     readme = (directory.parents[1] / "README.md").read_text()
     assert headlines.updated_readme(readme, [one for _, one in documents]) == readme
+    table = headlines.updated_readme(headlines._README_HEAD, [one for _, one in documents])
+    assert len(table.splitlines()[2:]) <= 8
 
 
 def test_only_a_section_from_another_commit_names_its_own() -> None:
@@ -133,9 +135,7 @@ def test_readme_compares_sick_nodes_only_in_the_sicknesses_that_both_stores_had(
     document = {"kind": "sick", "rows": [dict(zip(columns, row, strict=True)) for row in rows]}
     table = headlines.updated_readme(headlines._README_HEAD, [document])
     assert [line.strip(" |").split(" | ")[1:] for line in table.splitlines()[2:]] == [
-        ["0", "1,500"],
-        ["12 ms", "all failed"],
-        ["2 and 300 ms", "not measured"],
+        ["0; 12 ms", "1,500; all failed"],
     ]
 
 
