@@ -139,6 +139,15 @@ def test_readme_compares_sick_nodes_only_in_the_sicknesses_that_both_stores_had(
     ]
 
 
+def test_readme_compares_puts_of_the_largest_values() -> None:
+    document = results("put")
+    for index, run in enumerate(document["runs"]):
+        run["job"] |= {"in_flight": 16, "value_bytes": 500_000 if index < 2 else 10_000}
+        del run["tally"]["latency_ns"]["read"]  # Half of the 1,000 operations remain.
+    (row,) = headlines.updated_readme(headlines._README_HEAD, [document]).splitlines()[2:]
+    assert "500 kB" in row and row.endswith("| 500 | 500 |")
+
+
 def page_of(words: list[str], folder: Path, status: int = 0) -> str:
     """Run a benchmark command, and return the page for its result file."""
     kept = folder / "result.json"
