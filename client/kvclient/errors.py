@@ -11,7 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, TypeVar
+
+from kvproto.reasons import Reason
 
 Outcome = Literal["ok", "not applied", "uncertain"] | None
 
@@ -40,10 +42,13 @@ class KVError(Exception):
             found damaged data.
         retry_safe: Whether the same call can safely be repeated.
         replies: What each node responded, and when.
+        reason: A code for the specific cause, such as `too_many_siblings`, or else `other`.
     """
 
     default_outcome: ClassVar[Outcome] = None
     default_retry_safe: ClassVar[bool] = False
+
+    reason: Reason = Reason.OTHER
 
     def __init__(
         self, message: str, *, outcome: Outcome = None, replies: tuple[Reply, ...] = ()
@@ -52,6 +57,15 @@ class KVError(Exception):
         self.outcome: Outcome = outcome or self.default_outcome
         self.retry_safe: bool = self.default_retry_safe
         self.replies = replies
+
+
+_Error = TypeVar("_Error", bound=KVError)
+
+
+def with_reason(error: _Error, reason: Reason) -> _Error:
+    """Set the reason of an error, and return the error."""
+    error.reason = reason
+    return error
 
 
 class InvalidRequest(KVError):

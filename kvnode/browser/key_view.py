@@ -15,6 +15,7 @@ from kvnode.browser.members import members
 from kvnode.core.messages.events import Detail, GetResult
 from kvnode.core.requests.quorum.explain import name_dot
 from kvnode.core.versions.dvvset import Dot
+from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.replies import CommandError
@@ -41,7 +42,7 @@ def key_view(session: Session, query: Query) -> Steps[Json]:
     detail = result.detail
     assert detail is not None
     expires_ms = stored_expiry(result.expires_ms)
-    document = _explanation(session, detail) | {
+    document = _explanation(session, detail, Confidence(result.confidence)) | {
         "type": _type_name(result.value, detail),
         "expires_ms": expires_ms,
         "ttl_ms": max(0, expires_ms - session.host.wall_ms()),
@@ -80,10 +81,10 @@ def _value(session: Session, query: Query, stored: bytes) -> Steps[Json]:
     }
 
 
-def _explanation(session: Session, detail: Detail) -> Json:
+def _explanation(session: Session, detail: Detail, confidence: Confidence) -> Json:
     is_merged = detail.rule == COUNTER.rule  # A typed key's header is stored like a counter.
     siblings = [*map(encode_sibling, detail.siblings)]
-    found = zip(siblings, outcomes_of(siblings, resolve_of(detail.rule)), strict=True)
+    found = zip(siblings, outcomes_of(siblings, resolve_of(confidence.name.lower())), strict=True)
     return {
         "rule": "all versions are merged, so none loses" if is_merged else plain_rule(detail.rule),
         "versions": [] if is_merged else [_version(*each) for each in found],

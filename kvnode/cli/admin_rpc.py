@@ -71,7 +71,7 @@ def call_all(
             or a local certificate file is unusable.
     """
     path, data = f"/kvnode.v1.Cluster/{method}", request.SerializeToString()
-    credentials, rejections = tls or usual(), list[str]()
+    credentials, rejections = tls or usual(), list[CommandError]()
     if credentials is not None:
         try:
             credentials.context()
@@ -87,11 +87,12 @@ def call_all(
             )
         except StreamEnded as ended:
             if ended.status.code is Code.UNAUTHENTICATED:
-                rejections.append(login_failure(address, str(ended)))
+                text = login_failure(address, ended.status)
+                rejections.append(CommandError(text, reason=ended.status.reason))
             elif ended.status.code is Code.FAILED_PRECONDITION:  # The TLS handshake failed.
-                rejections.append(f"{address}: {ended}")
+                rejections.append(CommandError(f"{address}: {ended}"))
             elif is_denial(ended.status):
-                rejections.append(f"permission denied: {ended.status.details}")
+                rejections.append(CommandError(f"permission denied: {ended.status.details}"))
             return _failure_reason(ended.status)
 
     async def fetch(address: str, name: str) -> bytes:
@@ -110,7 +111,7 @@ def call_all(
 
     answers = asyncio.run(call_each())
     if rejections and all(isinstance(answer, str) for answer in answers.values()):
-        raise CommandError(rejections[0])
+        raise rejections[0]
     return answers
 
 

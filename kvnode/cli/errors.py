@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterable
 
 from kvnode.cli.interrupts import INTERRUPTED as INTERRUPTED
+from kvproto.reasons import ErrorWithReason, Reason
 
 FAILED = 1
 WRONG_USAGE = 2
@@ -24,11 +25,13 @@ may not have applied. A plain write whose outcome is unknown exits with 1.
 """
 
 
-class CommandError(Exception):
+class CommandError(ErrorWithReason):
     """A failure with the line to print and the status to exit with."""
 
-    def __init__(self, message: str, *, status: int = FAILED) -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: str, *, status: int = FAILED, reason: Reason = Reason.OTHER
+    ) -> None:
+        super().__init__(message, reason)
         self.status = status
 
 
@@ -54,7 +57,7 @@ def describe_error(error: BaseException) -> tuple[str, int]:
     if isinstance(error, _loaded_class("kvclient.errors", "PermissionDenied")):
         return f"permission denied: {error}", FAILED
     if isinstance(error, _loaded_class("kvclient._routing.outages", "QuorumLost")):
-        return f"{error}; {_advice_without_quorum(str(error))}", FAILED
+        return f"{error}; {_advice_without_quorum(error)}", FAILED
     if isinstance(error, OSError) and error.filename is not None:
         return _os_error(error), FAILED
     if isinstance(error, _expected_errors()):
@@ -78,9 +81,9 @@ def print_error(error: BaseException, words: Iterable[str] = ()) -> int:
     return status
 
 
-def _advice_without_quorum(message: str) -> str:
+def _advice_without_quorum(error: BaseException) -> str:
     advice = "check the network and the nodes, or pass --timeout to wait for them"
-    if " in region " in message:
+    if getattr(error, "reason", None) is Reason.TOO_FEW_IN_REGION:
         advice += (
             "; --consistency global, or --consistency local --region NAME, can do without a "
             "region, but can miss recent writes"
@@ -90,10 +93,9 @@ def _advice_without_quorum(message: str) -> str:
 
 def _os_error(error: OSError) -> str:
     name = os.fsdecode(error.filename) if isinstance(error.filename, bytes) else error.filename
-    what = (
-        "file not found" if isinstance(error, FileNotFoundError) else (error.strerror or "failed")
-    )
-    return f"{name}: {what}" if what != "file not found" else f"{what}: {name}"
+    if isinstance(error, FileNotFoundError):
+        return f"file not found: {name}"
+    return f"{name}: {error.strerror or 'failed'}"
 
 
 def _expected_errors() -> tuple[type[BaseException], ...]:

@@ -247,8 +247,6 @@ SILENT_MS = 100
 """How many ms an operation waits if only suspected (unresponsive) nodes could complete its quorum.
 It then fails, because the client may succeed through another coordinator.
 """
-NOT_RESPONDING = "not responding"
-"""These words are in the message of a read or write that has failed after `SILENT_MS`."""
 
 WEAK_WAIT_US = 1_000_000
 """How many microseconds a request waits for healthy nodes although weak responses could complete

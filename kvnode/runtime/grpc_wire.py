@@ -17,6 +17,8 @@ from kvnode.core.constants import CALLS_PENDING_MAX
 from kvnode.core.settings import Limits
 from kvproto.http2 import CLUSTER_HEADER
 from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.reasons import REASON_TRAILER, Reason
+from kvproto.released_texts import Carrier, encode_message
 from kvproto.status import Code, StreamEnded
 
 Options = list[tuple[str, Any]]
@@ -146,6 +148,14 @@ class _Foreign:
 STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
+async def abort_call(
+    context: Any, code: grpc.StatusCode, message: str, reason: Reason = Reason.OTHER
+) -> None:
+    """End a call of the grpcio server with a status and its reason. This always raises."""
+    details = encode_message(Carrier.STATUS, message, reason)
+    await context.abort(code, details, trailing_metadata=((REASON_TRAILER, reason.value),))
+
+
 def _foreign(
     name: str, method: StreamMethod, router: StreamRouter | None
 ) -> Callable[[Any, Any], Awaitable[None]]:
@@ -155,7 +165,8 @@ def _foreign(
                 stream = _Foreign(context)
                 await (method(stream) if router is None else router(name, method, stream, context))
         except StreamEnded as ended:
-            await context.abort(STATUS_CODES[ended.status.code], ended.status.details)
+            code, details, reason = ended.status
+            await abort_call(context, STATUS_CODES[code], details, reason)
 
     return serve
 
@@ -165,7 +176,9 @@ def _for_cluster(method: UnaryMethod, cluster_id: Callable[[], bytes]) -> UnaryM
         for name, value in context.invocation_metadata() or ():
             if name == CLUSTER_HEADER and value != cluster_id().hex():
                 # UNAVAILABLE, because the node that the caller wants is not at this address.
-                await context.abort(grpc.StatusCode.UNAVAILABLE, OTHER_CLUSTER)
+                await abort_call(
+                    context, grpc.StatusCode.UNAVAILABLE, OTHER_CLUSTER, Reason.OTHER_CLUSTER
+                )
         return await method(data, context)
 
     return call

@@ -38,6 +38,7 @@ from kvnode.runtime.relay import Relay
 from kvnode.runtime.sockets import host_of, listen
 from kvnode.storage.tuning import Tuning
 from kvproto import frames
+from kvproto.reasons import Reason
 from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ServerEnd
 from kvproto.tls_transport import HANDSHAKE, NO_TLS, TlsTransport
@@ -349,7 +350,7 @@ class Listener:
     ) -> None:
         """Authenticate and authorize the caller. Raise StreamEnded if it is denied."""
         if not isinstance(transport, TlsTransport):
-            raise StreamEnded(Code.UNAUTHENTICATED, PLAIN)
+            raise StreamEnded(Code.UNAUTHENTICATED, PLAIN, Reason.TLS_REQUIRED)
         if transport.is_closing():
             raise StreamEnded(Code.UNAVAILABLE, _CLOSED)
         # Let a disconnect cancel this task. Otherwise it would keep using memory that the limits on

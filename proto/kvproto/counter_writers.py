@@ -24,6 +24,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Generic, NamedTuple, TypeVar
 
+from kvproto.reasons import Reason
+
 TOTAL_MAX = (1 << 62) - 1
 """The largest absolute value of an increment, and of the total that one writer id has added.
 
@@ -33,8 +35,6 @@ FIRST_LIFE_MS = 120_000
 """The life of a writer's first id for a counter, in ms. Most counters are used only briefly."""
 LIFE_MS = 8 * 3_600_000
 """The longest life of a writer id, in ms. The write's timeout is added to each life."""
-WRITER_ID = "(its writer id)"
-"""These words are in the error with which a node of any release refuses an id that has ended."""
 _LIFE_FACTOR = 8
 """A further id lasts this many times as long as the writer has used the counter."""
 _MARGIN_MS = 60_000
@@ -135,11 +135,11 @@ class CounterWriter(Generic[Rider]):
         self._begin(now_ms, LIFE_MS, 0, random_bytes)
         return self._send(self.in_flight.added, self.in_flight.riders)
 
-    def has_ended_early(self, refusal: str) -> bool:
+    def has_ended_early(self, reason: Reason) -> bool:
         """Return whether a node has refused the write in flight only because its id was too
         short-lived for that node's clock. No attempt of the write may have been applied.
         """
-        return WRITER_ID in refusal and self._life_ms < LIFE_MS
+        return reason is Reason.WRITER_EXPIRED and self._life_ms < LIFE_MS
 
     def end(self, *, may_count: bool) -> tuple[Rider, ...]:
         """Finish the write in flight, and return the callers' handles (riders) of its increments.

@@ -16,8 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 FILL_MARK = b"\0fil"
-INVALIDATED = "the key was written while its value was computed"
-"""The message with which a coordinator refuses a fill. Clients compare this text."""
 
 
 def fill_id(floor: int, random_bytes: Callable[[int], bytes]) -> bytes:

@@ -48,6 +48,8 @@ from kvproto.frames import (
 )
 from kvproto.headers import HEADERS_BYTES_MAX, HeaderDecoder, encode_headers
 from kvproto.messages import MESSAGE_HEAD, Messages, check_message_size
+from kvproto.reasons import REASON_TRAILER
+from kvproto.released_texts import Carrier, decode_reason, encode_message
 from kvproto.status import Code, Status
 
 FRAME_BYTES_MAX: Final = 1 << 18
@@ -230,7 +232,9 @@ class Connection:
         headers["grpc-status"] = str(int(status.code))
         if status.details:
             details = status.details[:_DETAILS_CHARS_MAX]
+            details = encode_message(Carrier.STATUS, details, status.reason)
             headers["grpc-message"] = quote(details, safe=_PLAIN, errors="replace")
+            headers[REASON_TRAILER] = status.reason.value
         self.unsent.clear()
         self._send_headers(headers, END_STREAM)
 
@@ -445,7 +449,9 @@ class Connection:
             raise ProtocolError("the last message is truncated")
         if self._is_client:
             default = "" if "grpc-status" in headers else _NO_GRPC_STATUS
-            self._set_status(Status(code, unquote(headers.get("grpc-message", default))))
+            details = unquote(headers.get("grpc-message", default))
+            reason = decode_reason(Carrier.STATUS, details, headers.get(REASON_TRAILER, ""))
+            self._set_status(Status(code, details, reason))
 
     def _set_status(self, status: Status) -> None:
         self.has_peer_ended = True

@@ -2134,6 +2134,7 @@ class Failure(_message.Message):
     REPLIES_FIELD_NUMBER: _builtins.int
     WRITE_ID_FIELD_NUMBER: _builtins.int
     TIMESTAMP_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     code: Global___ErrorCode.ValueType
     outcome: Global___Outcome.ValueType
@@ -2142,6 +2143,8 @@ class Failure(_message.Message):
     write_id: _builtins.bytes
     """After an uncertain write by KV.Conditional: send the request again with these two, to any node, to get its verdict."""
     timestamp: _builtins.int
+    reason: _builtins.str
+    """The specific cause, such as "wrong_type", or "other". Compare this instead of `message`. Not sent before 0.6.0."""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reply]: ...
     def __init__(
@@ -2155,10 +2158,11 @@ class Failure(_message.Message):
         replies: _abc.Iterable[Global___Reply] | None = ...,
         write_id: _builtins.bytes = ...,
         timestamp: _builtins.int = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "id", b"id", "message", b"message", "outcome", b"outcome", "replies", b"replies", "retry_after_ms", b"retry_after_ms", "timestamp", b"timestamp", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "id", b"id", "message", b"message", "outcome", b"outcome", "reason", b"reason", "replies", b"replies", "retry_after_ms", b"retry_after_ms", "timestamp", b"timestamp", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2389,22 +2393,26 @@ class CommandError(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """The first word of the Redis error, such as ERR, WRONGTYPE or NOPERM. After UNCERTAIN the command may have been
     applied.
     """
     message: _builtins.str
     cause: Global___ErrorCode.ValueType
+    reason: _builtins.str
+    """As in Failure."""
     def __init__(
         self,
         *,
         code: _builtins.str = ...,
         message: _builtins.str = ...,
         cause: Global___ErrorCode.ValueType = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "message", b"message", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

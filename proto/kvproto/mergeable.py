@@ -14,8 +14,6 @@ from hashlib import blake2b
 from kvproto.expiry import stored_expiry
 
 MERGEABLE_MARK = b"\0mrg"
-MERGE_FIRST = "read the key and merge its siblings first"
-"""Ends the refusal of a write to a key that has too many siblings. Clients compare this text."""
 
 
 def mergeable_id(write_id: bytes) -> bytes:

@@ -458,6 +458,7 @@ class HomeResponse(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     DECLINED_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """The first word of the Redis error."""
     message: _builtins.str
@@ -465,6 +466,8 @@ class HomeResponse(_message.Message):
     """An error code for the metrics, or 0."""
     declined: _builtins.bool
     """The procedure has not run, and another replica may run it."""
+    reason: _builtins.str
+    """As in Failure."""
     @_builtins.property
     def value(self) -> Global___HomeValue: ...
     def __init__(
@@ -475,10 +478,11 @@ class HomeResponse(_message.Message):
         message: _builtins.str = ...,
         cause: _builtins.int = ...,
         declined: _builtins.bool = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "declined", b"declined", "message", b"message", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "declined", b"declined", "message", b"message", "reason", b"reason", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

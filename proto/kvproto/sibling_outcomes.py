@@ -61,8 +61,8 @@ def _facts_of(one: Contender) -> SiblingFacts:
     return SiblingFacts((one.timestamp, one.is_returned), one.value is None, one.is_mergeable)
 
 
-def resolve_of(rule: str) -> str:
-    """Return the setting `resolve` under which a read reported this rule for a conflict."""
-    if "left to the client" in rule:
+def resolve_of(confidence: str) -> str:
+    """Return the setting `resolve` under which a read of a conflict has this confidence."""
+    if confidence == "siblings":
         return "siblings"
-    return "majority" if "vote" in rule else "newest"
+    return "majority" if confidence in ("voted", "provisional") else "newest"

@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
+from kvproto.reasons import Reason
+
 
 class Code(IntEnum):
     """The gRPC status codes."""
@@ -29,10 +31,11 @@ class Code(IntEnum):
 
 
 class Status(NamedTuple):
-    """The code and message with which a call ended."""
+    """The code, message and reason with which a call ended."""
 
     code: Code
     details: str
+    reason: Reason = Reason.OTHER
 
 
 def is_denial(status: Status) -> bool:
@@ -41,27 +44,28 @@ def is_denial(status: Status) -> bool:
     PERMISSION_DENIED alone does not prove that: a node of another cluster returns the same code for
     some calls.
     """
-    return status.code is Code.PERMISSION_DENIED and "another cluster" not in status.details
+    return status.code is Code.PERMISSION_DENIED and status.reason is not Reason.OTHER_CLUSTER
 
 
 class StreamEnded(Exception):
-    """A stream or call has failed. `status` holds its code and message."""
+    """A stream or call has failed. `status` holds its code, message and reason."""
 
-    def __init__(self, code: Code, details: str) -> None:
-        """Create the exception from a status code and message."""
+    def __init__(self, code: Code, details: str, reason: Reason = Reason.OTHER) -> None:
+        """Create the exception from the fields of a status."""
         super().__init__(details)
-        self.status = Status(code, details)
+        self.status = Status(code, details, reason)
 
 
 class Unanswered(StreamEnded):
     """A request was sent but no response arrived, so it may or may not have been executed."""
 
 
-def login_failure(address: str, details: str) -> str:
+def login_failure(address: str, status: Status) -> str:
     """Return the error message for an UNAUTHENTICATED status from the node at `address`.
 
     A node that rejects a user sends a complete message. A failed TLS handshake or an older node
     gives only the cause, so "authentication failed" is put before it.
     """
-    is_complete = details.startswith("authentication failed")
-    return details if is_complete else f"authentication failed at {address}: {details}"
+    if status.reason in (Reason.LOGIN_FAILED, Reason.WRONG_PASSWORD):
+        return status.details
+    return f"authentication failed at {address}: {status.details}"

@@ -11,8 +11,6 @@ LOGICAL_BITS = 16
 """A timestamp has 64 bits: milliseconds since 1970, followed by this many bits that order the
 events within one millisecond.
 """
-WRONG_CLOCK = "this node's clock differs"
-"""The start of the message with which a node whose clock is wrong refuses every request."""
 CONCURRENCY_WINDOW_MS = 10_000
 """The longest time in ms that a write is assumed to take. If two timestamps differ by more, the
 older write finished before the newer one began, and its votes are ignored.

@@ -39,6 +39,8 @@ _REASONS = {
     "RECORD_LAYER_FAILURE": "the peer does not use TLS",
     "UNSUPPORTED_PROTOCOL": "the peer uses a TLS version older than 1.2",
     "TLSV1_ALERT_PROTOCOL_VERSION": "the peer supports none of our TLS versions",
+}
+_REJECTIONS = {
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": f"{_OURS}: it has expired",
     "TLSV1_ALERT_UNKNOWN_CA": f"{_OURS}: it does not trust the issuing authority",
     "TLSV1_ALERT_DECRYPT_ERROR": f"{_OURS}: its issuer is another authority of the same name",
@@ -268,5 +270,7 @@ def _status_of(error: ssl.SSLError) -> tuple[Code, str]:
         why = error.verify_message.rstrip(".")
         return Code.FAILED_PRECONDITION, f"the peer's certificate was rejected: {why}"
     reason = error.reason or str(error)
+    if reason in _REJECTIONS:
+        return Code.UNAUTHENTICATED, _REJECTIONS[reason]
     text = _REASONS.get(reason, f"TLS error: {reason.replace('_', ' ').lower()}")
-    return (Code.UNAUTHENTICATED if text.startswith(_OURS) else Code.FAILED_PRECONDITION), text
+    return Code.FAILED_PRECONDITION, text

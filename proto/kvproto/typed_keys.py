@@ -17,8 +17,6 @@ MEMBER_MARK: Final = MARK + b"m\0"
 """The start of the entry keys that hold members. Calls on collections neither see nor take them."""
 TYPED_MARK: Final = MARK + b"typed\0"
 """The start of the value that a header has inside a node. No client receives that value."""
-WRONG_TYPE: Final = "wrong type: "
-"""The start of the message with which a node refuses to treat a typed key as a value."""
 SCORE_BOUNDS: Final = b"j"
 """The name of the entry that holds a sorted set's bounds (kvnode.redis.typed.zsets.bounds)."""
 CLAIM_MARK: Final = b"\0\1"
@@ -85,7 +83,7 @@ def is_pop_claim(entry: bytes, value: bytes) -> bool:
 
 def wrong_type(found: KeyType) -> str:
     """Return the message for a call that needs a value and has found a typed key."""
-    return f"{WRONG_TYPE}the key holds a {found.label}, which is not a plain value"
+    return f"wrong type: the key holds a {found.label}, which is not a plain value"
 
 
 _TYPES: Final = {int(each): each for each in KeyType}

@@ -17,6 +17,7 @@ from kvclient._admin.write_barrier import WriteBarrier
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import PermissionDenied, Reply, Timeout
 from kvproto import kv_pb2 as pb
+from kvproto.replica_answers import UNREACHED
 
 ANSWER_S = 2.0
 """Seconds that one convergence poll waits for a node's response. A node that does not respond in
@@ -96,6 +97,6 @@ async def poll_until_converged(
 
 
 def _timeout_error(found: Convergence, timeout_s: float) -> Timeout:
-    silent = tuple(Reply(node, "unreached", timeout_s * 1000) for node in found.silent)
+    silent = tuple(Reply(node, UNREACHED, timeout_s * 1000) for node in found.silent)
     advice = f"; {_SILENT_ADVICE}" if silent else ""
     return Timeout(f"not converged within {timeout_s:g} s: {found}{advice}", replies=silent)

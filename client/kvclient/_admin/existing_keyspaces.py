@@ -18,12 +18,11 @@ from kvclient._routing.router import KeyspaceSettings
 from kvclient._transport.topology_change import LAST_S, MadeChange
 from kvclient.errors import InvalidRequest, Unavailable
 from kvproto import kv_pb2 as pb
+from kvproto.reasons import Reason
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
-_EXISTS = ("already exists", "exists already")
-"""How a node's refusal to create an existing keyspace ends. The second text is that of 0.2.0."""
 _REFRESH_SHARE = 0.25
 """The share of the remaining time for which an unresponsive node can delay the first check."""
 
@@ -55,7 +54,7 @@ async def create_unless_exists(
         try:
             return await make_and_confirm(cluster, creation, left_s)
         except InvalidRequest as refusal:
-            if not str(refusal).endswith(_EXISTS):
+            if refusal.reason is not Reason.KEYSPACE_EXISTS:
                 raise
         if deadline - loop.time() < 2 * LAST_S:
             raise Unavailable(f"keyspace {name} exists, but no node has sent its settings in time")

@@ -16,7 +16,7 @@ from kvclient._transport.topology_change import (
     upgrade_needed,
     with_node_ids,
 )
-from kvclient.errors import InvalidRequest, Unavailable
+from kvclient.errors import InvalidRequest, Unavailable, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.change_syntax import AND, read_changes
 from kvproto.status import Code, StreamEnded
@@ -108,7 +108,7 @@ async def request_plan(
             )
         except StreamEnded as ended:
             if ended.status.code in _REFUSALS:
-                return InvalidRequest(ended.status.details)
+                return with_reason(InvalidRequest(ended.status.details), ended.status.reason)
             if ended.status.code is Code.UNIMPLEMENTED:
                 raise StreamEnded(Code.UNIMPLEMENTED, OLD) from ended
             raise
@@ -121,7 +121,7 @@ async def request_plan(
             f"no node could compute the plan: {format_replies(replies)}", replies=replies
         ) from None
     if isinstance(answer, InvalidRequest):
-        raise upgrade_needed(changes, str(answer)) or answer
+        raise upgrade_needed(changes, answer.reason) or answer
     return _plan_of(answer, changes)
 
 

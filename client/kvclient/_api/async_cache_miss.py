@@ -53,8 +53,9 @@ from kvclient.errors import (
     Timeout,
     Unavailable,
 )
-from kvproto.fills import INVALIDATED, fill_id
+from kvproto.fills import fill_id
 from kvproto.real_time import since_boot
+from kvproto.reasons import Reason
 from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
 from kvproto.timestamps import LOGICAL_BITS, ms_of_hlc
 
@@ -342,7 +343,7 @@ class AsyncCacheMiss(Generic[T]):
         fill.generation = self._generation
         with self._budget.request() as timeout_s:
             await self._connection.finish(fill, timeout_s, self._session)
-            if INVALIDATED not in str(fill.error):
+            if fill.error is not None and fill.error.reason is not Reason.FILL_INVALIDATED:
                 responses.require_answer(fill)
         return fill
 

@@ -22,12 +22,13 @@ from kvclient._routing.retry import WAS_CLOSED
 from kvclient._transport.call_methods import COMMAND_ERRORS
 from kvclient._transport.topology_change import format_replies, with_node_ids
 from kvclient.bounds import Bounds
-from kvclient.errors import InvalidRequest, KVError, Reply, Uncertain
+from kvclient.errors import InvalidRequest, KVError, Reply, Uncertain, with_reason
 from kvproto import kv_pb2 as pb
 from kvproto.commands import COMMANDS_MAX
 from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.reasons import Reason
+from kvproto.released_texts import Carrier, decode_reason
 from kvproto.status import Code, StreamEnded, Unanswered, is_denial, login_failure
-from kvproto.typed_keys import WRONG_TYPE
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 Argument: TypeAlias = bytes | bytearray | memoryview | str | int | float
 """An argument of a command. Text is sent as UTF-8, and a number in decimal."""
 
-NO_COMMANDS = (
+_NO_COMMANDS = (
     "the node's version of kvnode does not support data types: upgrade all nodes of the cluster to "
     "0.3.0 or later"
 )
@@ -126,6 +127,8 @@ class Pipeline:
         self._best: list[Any] = []
         """The results of the latest attempt that a node has answered, or else of the latest one."""
         self._is_answered = False
+        self._has_met_old_node = False
+        """Whether a node was too old for commands, which explains a failure better than others."""
 
     async def run(self, cluster: ClusterConnection, timeout_s: float) -> list[Any]:
         """Return the reply or the KVError of each command."""
@@ -146,12 +149,14 @@ class Pipeline:
                     cluster.monitor.has_failed_call = True
                 after_ms = round(1_000 * (loop.time() - began), 1)
                 self._tried[address] = Reply(address, str(failures[0]), after_ms)
+                self._has_met_old_node |= failures[0].reason is Reason.UNSUPPORTED_COMMANDS
                 should_retry = self._note(results, is_answered=is_answered)
                 if not should_retry or loop.time() >= deadline:
                     return self._results(cluster)
                 # Waiting does not upgrade a node, and does not free its disk.
                 may_change |= any(
-                    isinstance(each, _TRANSIENT) and str(each) != NO_COMMANDS for each in failures
+                    isinstance(each, _TRANSIENT) and each.reason is not Reason.UNSUPPORTED_COMMANDS
+                    for each in failures
                 )
             if not may_change or loop.time() + pause_s >= deadline:
                 return self._results(cluster)
@@ -175,9 +180,9 @@ class Pipeline:
     def _has_lost_quorum(self, waited_s: float, bounds: Bounds) -> bool:
         """Return whether reads should stop waiting for their quorum, and if so mark the errors."""
         lost = {
-            place: QuorumLost(str(result))
+            place: with_reason(QuorumLost(str(result)), result.reason)
             for place, result in enumerate(self._best)
-            if isinstance(result, KVError) and is_lasting(str(result), waited_s, bounds)
+            if isinstance(result, KVError) and is_lasting(result.reason, waited_s, bounds)
         }
         if not lost or not all(self.is_read):
             return False
@@ -221,7 +226,7 @@ class Pipeline:
         results = [_decoded(each) for each in response.replies]
         for place, result in enumerate(results):
             if isinstance(result, Uncertain) and self.is_read[place]:
-                results[place] = errors.Unavailable(str(result))
+                results[place] = with_reason(errors.Unavailable(str(result)), result.reason)
         return results, True
 
     def _note(self, results: list[Any], *, is_answered: bool) -> bool:
@@ -254,14 +259,16 @@ class Pipeline:
             else:
                 outcome: errors.Outcome = None if self.is_read[place] else "not applied"
                 results[place] = type(error)(text, outcome=outcome, replies=replies)
+            is_unsupported = self._has_met_old_node and isinstance(error, _TRANSIENT)
+            results[place].reason = Reason.UNSUPPORTED_COMMANDS if is_unsupported else error.reason
         return results
 
 
 def _unsent_error(address: str, ended: StreamEnded) -> KVError:
     if ended.status.code is Code.UNIMPLEMENTED:
-        return errors.Unavailable(NO_COMMANDS)
+        return with_reason(errors.Unavailable(_NO_COMMANDS), Reason.UNSUPPORTED_COMMANDS)
     if ended.status.code is Code.UNAUTHENTICATED:
-        return errors.Unauthenticated(login_failure(address, str(ended)))
+        return errors.Unauthenticated(login_failure(address, ended.status))
     return (errors.PermissionDenied if is_denial(ended.status) else errors.Unavailable)(str(ended))
 
 
@@ -274,13 +281,14 @@ def _decoded(reply: pb.CommandReply) -> Any:
         names = (tuple(each) if isinstance(each, list) else each for each in items[::2])
         return dict(zip(names, items[1::2], strict=True))
     if kind == "error":
-        return _error_of(reply.error)
+        reason = decode_reason(Carrier.COMMAND, reply.error.message, reply.error.reason)
+        return with_reason(_error_of(reply.error), reason)
     return None if kind in (None, "nil") else getattr(reply, str(kind))
 
 
 def _error_of(error: pb.CommandError) -> KVError:
     if error.code == "WRONGTYPE":
-        return errors.WrongType(f"{WRONG_TYPE}the key holds a value of another type")
+        return errors.WrongType("wrong type: the key holds a value of another type")
     if error.code == "UNCERTAIN":
         return Uncertain(error.message)
     has_own_code = error.cause == pb.INVALID_REQUEST and error.code != "ERR"

@@ -27,6 +27,7 @@ from kvproto.conditional import (
 )
 from kvproto.expiry import NEVER
 from kvproto.parts import BadManifest, is_plain, split, whole
+from kvproto.reasons import Reason
 from kvproto.reserved import MANIFEST_MARK
 
 _VERSION_MAX = (1 << 64) - 1
@@ -153,7 +154,7 @@ def _result_of(operation: ConditionalOperation) -> ConditionalResult:
         require_answer(operation)
     except Uncertain as error:
         # The cause alone, such as too few replicas, would read like that of an Unavailable.
-        if "may have been applied" not in str(error):
+        if error.reason is not Reason.RECEIPT_LOST:
             error.args = (f"{MAY_HAVE_APPLIED}{error}",)
         raise
     assert operation.result is not None

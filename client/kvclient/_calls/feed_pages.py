@@ -12,8 +12,9 @@ from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.codec import time_left_ms
 from kvclient._transport.topology_change import with_node_ids
 from kvclient._transport.unary import first_answer
-from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable
+from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable, with_reason
 from kvproto import kv_pb2 as pb
+from kvproto.reasons import Reason
 from kvproto.status import Code, StreamEnded
 
 _WAIT_S_MAX = 60.0
@@ -71,7 +72,8 @@ def cursor_bytes(cursor: str) -> bytes:
     except ValueError:
         decoded = b""
     if not decoded:
-        raise InvalidRequest("the cursor is malformed: it is not the cursor of a page of changes")
+        text = "the cursor is malformed: it is not the cursor of a page of changes"
+        raise with_reason(InvalidRequest(text), Reason.INVALID_CURSOR)
     return decoded
 
 

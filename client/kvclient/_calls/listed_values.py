@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvclient._calls.commands import NO_COMMANDS, Pipeline, request_of
+from kvclient._calls.commands import Pipeline, request_of
 from kvclient.errors import Overloaded, Timeout, Unavailable, WrongType
+from kvproto.reasons import Reason
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
@@ -26,8 +27,9 @@ async def replacing_value(
     """
     pipeline = Pipeline(request_of(keyspace, [("GET", key)]), repeat_writes=False)
     (reply,) = await pipeline.run(cluster, timeout_s)
-    if isinstance(reply, WrongType | Unavailable | Timeout | Overloaded) and NO_COMMANDS not in str(
-        reply
+    if (
+        isinstance(reply, WrongType | Unavailable | Timeout | Overloaded)
+        and reply.reason is not Reason.UNSUPPORTED_COMMANDS
     ):
         raise reply
     return reply if isinstance(reply, bytes) else None

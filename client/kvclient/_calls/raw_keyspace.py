@@ -27,6 +27,7 @@ from kvclient._transport.conflict_merge import message_of
 from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable
 from kvclient.results import Conflict
 from kvproto import kv_pb2 as pb
+from kvproto.replica_answers import UNREACHED
 
 _REFRESH_S = 2.0
 """The longest time, in seconds, that `RawKeyspace.settings` waits for an unresponsive node."""
@@ -218,7 +219,7 @@ class RawKeyspace:
         kind = pb.RestoreConflictsResponse
         answers = await cluster.call_members("RestoreConflicts", request, kind, left_s)
         failed = tuple(
-            Reply(node, "unreached", 0) for node, response in answers.items() if response is None
+            Reply(node, UNREACHED, 0) for node, response in answers.items() if response is None
         )
         space = cluster.topology.keyspaces[self._name]
         if len(failed) > space.n - space.w:

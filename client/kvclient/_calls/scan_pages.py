@@ -22,9 +22,10 @@ from kvclient.errors import (
     Unauthenticated,
     Unavailable,
     UnknownKeyspace,
+    with_reason,
 )
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.status import Code, Status, StreamEnded
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
@@ -87,9 +88,9 @@ async def page_of(
         answer = cluster.pages.stream_to(address).call(request)
         return _in_token_range(answer) if request.first_token else answer
 
-    def give_up(refusal: str, waited_s: float) -> None:
-        if is_lasting(refusal, waited_s, cluster.bounds):
-            raise QuorumLost(refusal)
+    def give_up(refusal: Status, waited_s: float) -> None:
+        if is_lasting(refusal.reason, waited_s, cluster.bounds):
+            raise with_reason(QuorumLost(refusal.details), refusal.reason)
 
     # A keyspace scan picks a random partition for each page, to spread its load over the nodes.
     addresses = addresses_for(

@@ -44,7 +44,8 @@ from kvclient.errors import (
 )
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import requested_expiry, stored_expiry
-from kvproto.mergeable import MERGE_FIRST, is_mergeable
+from kvproto.mergeable import is_mergeable
+from kvproto.reasons import Reason
 from kvproto.visible_siblings import facts_of_message, visible_siblings
 
 
@@ -112,7 +113,7 @@ def require_merged(read: Operation) -> None:
 
 def is_crowded_out(write: Operation) -> bool:
     """Return whether a finished write was refused because its key has too many siblings."""
-    return write.error is not None and MERGE_FIRST in str(write.error)
+    return write.error is not None and write.error.reason is Reason.TOO_MANY_SIBLINGS
 
 
 def backoff_s(elapsed_s: float, left_s: float) -> float:

@@ -44,6 +44,7 @@ from kvclient._routing.router import Router
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError
 from kvclient.results import Metrics
+from kvproto.replica_answers import PENDING, REFUSED
 
 TOGETHER = 128
 """The maximum number of batched gets whose replica digests are compared as one group. A group must
@@ -234,8 +235,8 @@ class Attempts:
         if error is not None:
             return error
         has_tried_all = not operation.kind.is_put and operation.attempts > nodes
-        if has_tried_all and is_lasting(refusal.message, now - operation.began, self._bounds):
-            return QuorumLost(refusal.message, replies=operation.replies)
+        if has_tried_all and is_lasting(refusal.reason, now - operation.began, self._bounds):
+            return refusal.as_error(QuorumLost, operation)
         pause_s = self._pause_s(operation, refusal)
         if pause_s is None:
             return overloaded(operation, refusal)
@@ -357,7 +358,7 @@ class Attempts:
         operation.connection = earlier
         if earlier is not None:
             return
-        operation.note(silent.node, "pending", now)
+        operation.note(silent.node, PENDING, now)
         self._metrics.reroutes += 1
         self.begin(operation, now)
 
@@ -448,7 +449,7 @@ def _note(operation: Operation, connection: NodeConnection, refusal: Refusal, no
     """Record a refusal in its operation, including whether the write may have been applied."""
     for reply in refusal.replies:
         operation.note(reply.node, reply.answer, now)
-    operation.note(connection.node, f"refused: {refusal.message}", now)
+    operation.note(connection.node, f"{REFUSED}: {refusal.message}", now)
     if operation.kind.is_write and (refusal.is_uncertain or refusal.code in EFFECT_POSSIBLE):
         operation.may_have_applied = True
     else:

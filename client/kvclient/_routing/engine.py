@@ -47,9 +47,10 @@ from kvclient._routing.retry import (
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS, Bounds
-from kvclient.errors import KVError, Overloaded, Unavailable, Uncertain
+from kvclient.errors import KVError, Overloaded, Unavailable, Uncertain, with_reason
 from kvclient.results import Metrics
 from kvproto.conditional import MalformedConditional, decode_result
+from kvproto.reasons import Reason
 from kvproto.timestamps import should_restamp
 
 _SWEEP_GAP_S = 0.005
@@ -263,7 +264,8 @@ class Engine:
             return False
         step = operation.next_step(result.verdict)
         if step is NextStep.GIVE_UP:
-            self.finish(operation, Uncertain(FORGOTTEN, replies=operation.replies))
+            forgotten = Uncertain(FORGOTTEN, replies=operation.replies)
+            self.finish(operation, with_reason(forgotten, Reason.RECEIPT_LOST))
             return False
         # Every later write of this client, plain or not, gets a timestamp above the version.
         stamp = self.clock.tick(now, above=result.version)

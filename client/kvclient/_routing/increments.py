@@ -131,7 +131,7 @@ class IncrementQueue:
         if error is None and carrier.latest:
             return
         if isinstance(error, InvalidRequest) and error.outcome != "uncertain":
-            if writer.has_ended_early(str(error)):
+            if writer.has_ended_early(error.reason):
                 return
         elif isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier):
             for increment in writer.end(may_count=False):

@@ -33,10 +33,8 @@ from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-
-ANSWERED = frozenset({"record", "absent"})
-"""The per-replica response codes which mean that the replica read its data successfully."""
-_FOREIGN_CONTEXT = "context was not given out by this cluster for this key"
+from kvproto.reasons import Reason
+from kvproto.replica_answers import ANSWERED
 
 
 class LostWrites:
@@ -86,7 +84,7 @@ class LostWrites:
         or creation that began that generation, the nodes reject the context.
         """
         session = operation.session
-        if not self._router.rollbacks or refusal.message != _FOREIGN_CONTEXT:
+        if not self._router.rollbacks or refusal.reason is not Reason.FOREIGN_CONTEXT:
             return False
         if session is None or not operation.context or operation.flags & PUT_EXPLICIT:
             return False

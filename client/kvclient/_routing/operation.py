@@ -31,6 +31,7 @@ from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Reply
 from kvproto.concurrency import ConcurrencyLimit
 from kvproto.mergeable import mergeable_id
+from kvproto.replica_answers import UNREACHED
 
 if TYPE_CHECKING:
     from kvclient._sessions.session import Session
@@ -273,7 +274,7 @@ class NodeConnection:
         self.dial = dial
         self.listen = listen
         self.state = ConnectionState.IDLE
-        self.why_down = "unreached"
+        self.why_down = UNREACHED
         """Why the last stream to the node ended."""
         self.outbox: list[Operation] = []
         self.bulk: deque[Operation] = deque()

@@ -12,15 +12,15 @@ from __future__ import annotations
 
 from kvclient.bounds import Bounds
 from kvclient.errors import Unavailable
+from kvproto.reasons import Reason
 
-_TOO_FEW = " required replicas are reachable"
-"""The nodes' words for a read that lacks a quorum. A command's error has no other sign of it."""
+_TOO_FEW = (Reason.TOO_FEW_REPLICAS, Reason.TOO_FEW_IN_REGION)
 
 
 class QuorumLost(Unavailable):
     """A read has ended before its timeout, because its quorum stayed unreachable."""
 
 
-def is_lasting(refusal: str, waited_s: float, bounds: Bounds) -> bool:
-    """Return whether a read that every node has failed should end with this latest refusal."""
-    return 0 < bounds.outage_ms <= 1_000 * waited_s and _TOO_FEW in refusal
+def is_lasting(reason: Reason, waited_s: float, bounds: Bounds) -> bool:
+    """Return whether a read that every node has failed should end, given the latest reason."""
+    return 0 < bounds.outage_ms <= 1_000 * waited_s and reason in _TOO_FEW

@@ -20,9 +20,9 @@ from kvclient import errors
 from kvclient._base.key_names import Entry
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient.bounds import Bounds
-from kvclient.errors import KVError, Reply
-from kvproto.timestamps import WRONG_CLOCK
-from kvproto.typed_keys import WRONG_TYPE
+from kvclient.errors import KVError, Reply, with_reason
+from kvproto.reasons import Reason
+from kvproto.replica_answers import REACHED, REFUSED, code_of
 
 
 class Code(IntEnum):
@@ -72,9 +72,6 @@ NO_CONDITIONAL = (
     "cluster"
 )
 
-REACHED = frozenset({"record", "absent", "keeps nothing", "acknowledged"})
-"""The per-replica response codes which show that the coordinator could reach that replica."""
-
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
@@ -85,6 +82,7 @@ class Refusal:
     is_uncertain: bool = False
     retry_after_ms: int = 0
     replies: tuple[Reply, ...] = ()
+    reason: Reason = Reason.OTHER
 
     @property
     def is_quorum_unreachable(self) -> bool:
@@ -93,13 +91,17 @@ class Refusal:
         This is no sign of overload, and another coordinator may be able to reach them.
         """
         if self.code is Code.UNCERTAIN:
-            return not any(reply.answer.startswith("refused") for reply in self.replies)
+            return not any(code_of(reply.answer) == REFUSED for reply in self.replies)
         return self.code is Code.UNAVAILABLE
 
     @property
     def is_wrong_clock(self) -> bool:
         """Whether the node refuses every request, because its clock is wrong."""
-        return self.message.startswith(WRONG_CLOCK)
+        return self.reason is Reason.WRONG_CLOCK
+
+    def as_error(self, kind: type[KVError], operation: Operation) -> KVError:
+        """Return an error of the operation that has this refusal's message and reason."""
+        return with_reason(kind(self.message, replies=operation.replies), self.reason)
 
     def reached(self) -> frozenset[str]:
         """Return the nodes that responded to the coordinator.
@@ -109,13 +111,16 @@ class Refusal:
         return frozenset(reply.node for reply in self.replies if reply.answer in REACHED)
 
 
+_UNANSWERED = Refusal(Code.TIMEOUT, "timed out waiting for a response")
+
+
 def reclassify(operation: Operation, refusal: Refusal) -> Refusal:
     """Make the error from an outdated node retryable, since a newer node may support the request.
 
     A node whose version has no collections, counters, `touch` or conditional calls rejects such
     requests as having invalid flags. All other errors are returned unchanged.
     """
-    is_older = refusal.code is Code.INVALID_REQUEST and refusal.message.startswith("flags ")
+    is_older = refusal.code is Code.INVALID_REQUEST and refusal.reason is Reason.UNSUPPORTED_FLAGS
     message = NO_CONDITIONAL if operation.kind.is_conditional else OLDER
     return (
         replace(refusal, code=Code.UNAVAILABLE, message=message)
@@ -157,7 +162,7 @@ def error_now(
     if final is errors.PermissionDenied and is_in_doubt(operation):
         return errors.denied_in_doubt(refusal.message, operation.replies)
     if final is not None and is_in_doubt(operation):
-        return _uncertain(operation, refusal.message)
+        return refusal.as_error(errors.Uncertain, operation)
     if final is not None:
         return _final_error(operation, refusal)
     if is_in_doubt(operation):
@@ -174,9 +179,9 @@ def error_now(
 
 
 def _final_error(operation: Operation, refusal: Refusal) -> KVError:
-    is_typed = refusal.code is Code.INVALID_REQUEST and refusal.message.startswith(WRONG_TYPE)
+    is_typed = refusal.code is Code.INVALID_REQUEST and refusal.reason is Reason.WRONG_TYPE
     kind = errors.WrongType if is_typed else FINAL[refusal.code]
-    return kind(refusal.message, replies=operation.replies)
+    return refusal.as_error(kind, operation)
 
 
 def overloaded(operation: Operation, refusal: Refusal) -> KVError:
@@ -207,15 +212,12 @@ def error_at_deadline(operation: Operation) -> KVError:
         return _final_error(operation, refusal)
     if operation.kind.is_write:
         if may_apply:
-            return _uncertain(
-                operation, refusal.message if refusal else "timed out waiting for a response"
-            )
+            return (refusal or _UNANSWERED).as_error(errors.Uncertain, operation)
         return _known(operation, refusal)
     # A read without a quorum is retried until its deadline, so a retry is in flight only by chance.
     code = refusal.code if refusal else None
     if code is Code.TIMEOUT or (pending and code is not Code.UNAVAILABLE):
-        message = refusal.message if refusal else "timed out waiting for a response"
-        return errors.Timeout(message, replies=operation.replies)
+        return (refusal or _UNANSWERED).as_error(errors.Timeout, operation)
     return _known(operation, refusal)
 
 
@@ -231,10 +233,6 @@ def _refused_everywhere(operation: Operation, refusal: Refusal) -> KVError:
     outcome: errors.Outcome = "not applied" if operation.kind.is_write else None
     kind = ELSEWHERE[refusal.code]
     return kind(refusal.message, outcome=outcome, replies=operation.replies)
-
-
-def _uncertain(operation: Operation, message: str) -> KVError:
-    return errors.Uncertain(message, replies=operation.replies)
 
 
 def _known(operation: Operation, refusal: Refusal | None) -> KVError:
@@ -253,4 +251,4 @@ def _known(operation: Operation, refusal: Refusal | None) -> KVError:
         return _refused_everywhere(operation, refusal)
     if refusal.code is Code.OVERLOADED:
         return overloaded(operation, refusal)
-    return errors.Unavailable(refusal.message, replies=operation.replies)
+    return refusal.as_error(errors.Unavailable, operation)

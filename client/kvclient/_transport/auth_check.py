@@ -27,6 +27,10 @@ class Rejection:
         """The error with which a node last rejected the client; empty once a node accepts it."""
         self._kind: type[KVError] = Unauthenticated
 
+    @property
+    def _is_replaced(self) -> bool:
+        return bool(self.why) and self._kind is ClusterReplaced
+
     def refused(self, why: str, kind: type[KVError] = Unauthenticated) -> None:
         """Record that a node rejected the client's credentials, or denied it permission to open a
         stream.
@@ -40,12 +44,12 @@ class Rejection:
 
     def on_found(self) -> None:
         """Record that a node of the client's own cluster has responded."""
-        if self.why == REPLACED:
+        if self._is_replaced:
             self.why = ""
 
     def require_same_cluster(self) -> None:
         """Raise ClusterReplaced if another cluster has taken the place of the client's."""
-        if self.why == REPLACED:
+        if self._is_replaced:
             raise ClusterReplaced(REPLACED)
 
     def fail_pending(self) -> None:
@@ -53,7 +57,7 @@ class Rejection:
         if not self.why:
             return
         # A new stream counts as ready until the other cluster has refused it.
-        if self.why != REPLACED and any(
+        if not self._is_replaced and any(
             connection.state is ConnectionState.READY for connection in self._engine.connections
         ):
             self.why = ""

@@ -6,8 +6,10 @@ from collections.abc import Callable
 from typing import Generic, NamedTuple, TypeVar
 
 from kvclient import errors
-from kvclient.errors import KVError
+from kvclient.errors import KVError, with_reason
 from kvproto import kv_pb2 as pb
+from kvproto.released_texts import Carrier, decode_reason
+from kvproto.replica_answers import UNREACHED
 from kvproto.status import Code, StreamEnded
 
 ResponseT = TypeVar("ResponseT", bound=pb.ListResponse | pb.ChangesResponse | pb.CommandsResponse)
@@ -52,11 +54,12 @@ class Method(NamedTuple, Generic[ResponseT]):
 
 def _page_error(failure: pb.Failure) -> KVError | StreamEnded:
     """Return an error that is final, or else a StreamEnded, because another node may succeed."""
+    reason = decode_reason(Carrier.FAILURE, failure.message, failure.reason)
     if failure.code in _FINAL_PAGE_ERRORS:
-        return _FINAL_PAGE_ERRORS[failure.code](failure.message)
-    missing = sorted(reply.node for reply in failure.replies if reply.answer == "unreached")
+        return with_reason(_FINAL_PAGE_ERRORS[failure.code](failure.message), reason)
+    missing = sorted(reply.node for reply in failure.replies if reply.answer == UNREACHED)
     down = f" (down: {', '.join(missing)})" if missing else ""
-    return StreamEnded(Code.UNAVAILABLE, failure.message + down)
+    return StreamEnded(Code.UNAVAILABLE, failure.message + down, reason)
 
 
 def _command_error(failure: pb.Failure) -> KVError:

@@ -41,6 +41,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 from kvproto.large import LARGE_BYTES, with_values
 from kvproto.mergeable import awaits_merge
+from kvproto.released_texts import Carrier, decode_reason
 from kvproto.visible_siblings import visible_values
 
 WIRE_FORMAT = 1
@@ -335,6 +336,7 @@ def refusal_of(failure: pb.Failure, *, is_behind: bool = False) -> Refusal:
         is_uncertain=failure.outcome == pb.UNCERTAIN_OUTCOME,
         retry_after_ms=failure.retry_after_ms,
         replies=tuple(Reply(reply.node, reply.answer, reply.after_ms) for reply in failure.replies),
+        reason=decode_reason(Carrier.FAILURE, failure.message, failure.reason),
     )
 
 

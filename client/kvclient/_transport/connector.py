@@ -20,6 +20,7 @@ from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.bounds import Bounds
 from kvclient.errors import Reply, Unavailable
+from kvproto.replica_answers import PENDING
 from kvproto.tls import TLS
 
 LOST = (
@@ -175,6 +176,6 @@ class Connector:
 
 def too_late(seeds: tuple[str, ...], after_s: float) -> Unavailable:
     """Return the error for a caller that timed out while the connection attempt continues."""
-    replies = tuple(Reply(seed, "pending", round(after_s * 1000, 1)) for seed in seeds)
+    replies = tuple(Reply(seed, PENDING, round(after_s * 1000, 1)) for seed in seeds)
     tried = "; ".join(f"{reply.node}: {reply.answer}" for reply in replies)
     return Unavailable(f"no node of the cluster could be reached in time: {tried}", replies=replies)

@@ -32,6 +32,7 @@ from kvclient._transport.unary import UnaryCaller, first_answer
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError
 from kvproto import kv_pb2 as pb
+from kvproto.reasons import Reason
 from kvproto.status import Code, StreamEnded
 
 POLL_S = 0.5
@@ -131,7 +132,9 @@ class Discovery:
         cluster, request = self._cluster, pb.GetTopologyRequest()
         found = await cluster.unary.call(address, "GetTopology", request, pb.Topology, timeout_s)
         if found.cluster_id != cluster.topology.cluster_id:
-            raise StreamEnded(Code.PERMISSION_DENIED, "the node belongs to another cluster")
+            raise StreamEnded(
+                Code.PERMISSION_DENIED, "the node belongs to another cluster", Reason.OTHER_CLUSTER
+            )
         return as_reached(found, cluster.seeds)
 
     async def _fetch_from_any(self, timeout_s: float) -> None:
@@ -142,7 +145,7 @@ class Discovery:
             try:
                 return await self._fetch(address, left_s)
             except StreamEnded as ended:
-                if "another cluster" in ended.status.details:
+                if ended.status.reason is Reason.OTHER_CLUSTER:
                     foreign.add(address)
                 raise
 

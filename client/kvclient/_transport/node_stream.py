@@ -31,6 +31,7 @@ from kvclient._transport.progress import TransferProgress
 from kvclient.bounds import Bounds
 from kvclient.errors import PermissionDenied
 from kvproto import kv_pb2 as pb
+from kvproto.replica_answers import PENDING
 from kvproto.status import Code, StreamEnded, is_denial
 from kvproto.stream import ClientEnd, dial
 from kvproto.tls import TLS
@@ -425,5 +426,5 @@ class NodeStream:
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-        self._engine.on_broken(self.connection, "pending", self._loop.time())
+        self._engine.on_broken(self.connection, PENDING, self._loop.time())
         self._task = self._loop.create_task(self._run(), name=f"kvclient {self.connection.node}")

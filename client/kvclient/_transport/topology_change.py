@@ -31,8 +31,11 @@ from kvclient.errors import (
     Uncertain,
     UnknownKeyspace,
     denied_in_doubt,
+    with_reason,
 )
 from kvproto import kv_pb2 as pb
+from kvproto.reasons import Reason
+from kvproto.replica_answers import UNREACHED
 from kvproto.status import Code, Status, StreamEnded, Unanswered
 from kvproto.tls import basic
 
@@ -62,11 +65,6 @@ _V0_4_SETTINGS = {
     "set_regions": "consistency or home",
 }
 _OF_KEYSPACES = {"alter_keyspace", "drop_keyspace", *_V0_4_SETTINGS}
-_UNKNOWN_CHANGE = (
-    "this node knows of no such change",
-    "this node does not support the topology change",
-)
-"""How nodes of 0.2.0 to 0.4.0 begin their refusal of a kind of change that they do not know."""
 _FINAL: dict[Code, type[KVError]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
     Code.NOT_FOUND: InvalidRequest,
@@ -163,7 +161,7 @@ def with_node_ids(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tup
     """Return the replies with each member's address replaced by its node id."""
     names = {member.address: member.id for member in cluster.topology.members}
     return tuple(
-        Reply(names.get(address, address), answer.removeprefix("unreached: "), after_ms)
+        Reply(names.get(address, address), answer.removeprefix(f"{UNREACHED}: "), after_ms)
         for address, answer, after_ms in map(astuple, replies)
     )
 
@@ -211,11 +209,11 @@ class _ChangeAttempts:
             )
         except StreamEnded as ended:
             self._in_flight -= 1
-            code, details = ended.status
+            code = ended.status.code
             if isinstance(ended, Unanswered) or code not in {*_FINAL, *_NOT_APPLIED}:
                 self._may_be_made = True
             elif code in _FINAL:
-                self._final = self._final or self._refusal(code, details)
+                self._final = self._final or self._refusal(*ended.status)
             if self._final is not None and not self.is_in_doubt:
                 return self._final
             self._refusals[address] = ended.status
@@ -245,11 +243,12 @@ class _ChangeAttempts:
             if user.password and user.name == tls.user:
                 tls.authorization = basic(user.name, user.password)
 
-    def _refusal(self, code: Code, details: str) -> KVError:
+    def _refusal(self, code: Code, details: str, reason: Reason) -> KVError:
         about = {change.WhichOneof("what") for change in self._request.changes}
         if code is Code.NOT_FOUND and about & _OF_KEYSPACES:
             return UnknownKeyspace(details)
-        return upgrade_needed(self._request.changes, details) or _FINAL[code](details)
+        error = upgrade_needed(self._request.changes, reason) or _FINAL[code](details)
+        return with_reason(error, reason)
 
     @property
     def is_in_doubt(self) -> bool:
@@ -265,12 +264,12 @@ class _ChangeAttempts:
         return Unavailable(f"nothing was changed: {tried}", replies=replies)
 
 
-def upgrade_needed(changes: Iterable[pb.Change], refusal: str) -> Unavailable | None:
+def upgrade_needed(changes: Iterable[pb.Change], reason: Reason) -> Unavailable | None:
     """Return the error for changes that a node refused because it is too old, or else None."""
     about = {change.WhichOneof("what") for change in changes}
     newer = [setting for kind, setting in _V0_4_SETTINGS.items() if kind in about]
     needs = f"{newer[0]} needs version 0.4.0" if newer else ""
     needs = "regrouping needs version 0.5.0" if "regroup" in about else needs
-    if not (needs and refusal.startswith(_UNKNOWN_CHANGE)):
+    if not (needs and reason is Reason.UNSUPPORTED_CHANGE):
         return None
     return Unavailable(f"nothing was changed: {needs} or later on every node: upgrade all nodes")

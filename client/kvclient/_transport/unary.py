@@ -19,7 +19,9 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from kvclient._routing.retry import WAS_CLOSED
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded, is_denial, login_failure
+from kvproto.reasons import Reason
+from kvproto.replica_answers import PENDING, UNREACHED
+from kvproto.status import Code, Status, StreamEnded, is_denial, login_failure
 from kvproto.stream import call_unary
 from kvproto.tls import TLS
 
@@ -31,8 +33,8 @@ SeedInfo: TypeAlias = "tuple[pb.Topology, pb.Status, str]"
 """A seed's topology, status and address."""
 Request: TypeAlias = Callable[[str, float], Awaitable[T]]
 """A function that sends a request, given a node's address and a timeout in seconds."""
-GiveUp: TypeAlias = Callable[[str, float], None]
-"""A function that receives the latest failure's message, and the seconds since the call began."""
+GiveUp: TypeAlias = Callable[[Status, float], None]
+"""A function that receives the latest failure's status, and the seconds since the call began."""
 
 _TRANSIENT = (
     Code.UNAVAILABLE,
@@ -41,8 +43,6 @@ _TRANSIENT = (
     Code.RESOURCE_EXHAUSTED,
 )
 """Transient failures: the node may still be starting, or its host name may not resolve yet."""
-_OVERSIZED = "message larger than max"
-"""gRPC's text for a request that is too large. Its code looks transient, but no retry can help."""
 
 
 async def first_answer(
@@ -182,29 +182,32 @@ class _Race(Generic[T]):
             address, error = self._in_flight.pop(task), task.exception()
             if error is None:
                 return task
-            self._note(address, error)
+            status = (
+                error.status if isinstance(error, StreamEnded) else Status(Code.UNKNOWN, str(error))
+            )
+            self._note(address, status)
             if self._give_up is not None and self._have_all_failed():
-                self._give_up(str(error), self._loop.time() - self._began)
+                self._give_up(status, self._loop.time() - self._began)
         return None
 
     def _have_all_failed(self) -> bool:
         return not self._fresh and all(each in self._replies for each in self._in_flight.values())
 
-    def _note(self, address: str, error: BaseException) -> None:
+    def _note(self, address: str, status: Status) -> None:
         now = self._loop.time()
         after_ms = round((now - self._began) * 1000, 1)
-        code = error.status.code if isinstance(error, StreamEnded) else Code.UNKNOWN
+        code = status.code
         # A retry that runs out of time must not hide the cause that the node gave earlier.
         if code is not Code.DEADLINE_EXCEEDED or address not in self._replies:
-            self._replies[address] = Reply(address, f"unreached: {error}", after_ms)
+            self._replies[address] = Reply(address, f"{UNREACHED}: {status.details}", after_ms)
         if code is Code.UNAUTHENTICATED and not self._login_failure:
-            self._login_failure = login_failure(address, str(error))
-        if isinstance(error, StreamEnded) and is_denial(error.status) and not self._denial:
-            self._denial = error.status.details
+            self._login_failure = login_failure(address, status)
+        if is_denial(status) and not self._denial:
+            self._denial = status.details
             # Still try each remaining node once, because this node may not know yet of a permission
             # that was just granted.
             self._ends_at = min(self._ends_at, now + self._stagger_s * (len(self._fresh) + 1))
-        is_transient = code in _TRANSIENT and _OVERSIZED not in str(error)
+        is_transient = code in _TRANSIENT and status.reason is not Reason.REQUEST_TOO_LARGE
         if self._pauses_s is not None and is_transient:
             first_s, most_s = self._pauses_s
             pause_s = min(max(2 * self._paused_s.get(address, 0.0), first_s), most_s)
@@ -214,10 +217,12 @@ class _Race(Generic[T]):
     def _failure(self) -> KVError:
         after_ms = round((self._loop.time() - self._began) * 1000, 1)
         for address in (*self._in_flight.values(), *self._fresh):
-            self._replies.setdefault(address, Reply(address, "pending", after_ms))
+            self._replies.setdefault(address, Reply(address, PENDING, after_ms))
         every = tuple(self._replies.values())
         if self._closed.done():
-            every = tuple(Reply(each.node, f"unreached: {WAS_CLOSED}", after_ms) for each in every)
+            every = tuple(
+                Reply(each.node, f"{UNREACHED}: {WAS_CLOSED}", after_ms) for each in every
+            )
         if self._denial:
             return PermissionDenied(self._denial, replies=every)
         if self._login_failure:

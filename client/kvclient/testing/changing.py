@@ -31,6 +31,7 @@ from kvclient.testing.nemesis import Event
 from kvclient.testing.process import NodeProcess
 from kvclient.testing.schedule import NEWCOMERS, Fault
 from kvproto.change_syntax import AND, parted
+from kvproto.reasons import Reason
 
 CHANGE_S = 180.0
 PASSING = "passing"
@@ -39,8 +40,8 @@ _PASSING_KEYS = 50
 _ANSWER_S = 5.0
 _POLL_S = 0.5
 """Seconds between polls of the rebalancing status. Each poll costs a node some CPU time."""
-_TEMPORARY_REFUSALS = "does not answer", "that is done"
-"""Fragments of error messages which mean that a change should be retried later: a joining node is
+_TEMPORARY_REFUSALS = Reason.NODE_NOT_RUNNING, Reason.CHANGE_IN_PROGRESS
+"""The reasons which mean that a change should be retried later: a joining node is
 still starting or was killed, or rebalancing and a change of replication factor are blocking each
 other.
 """
@@ -183,7 +184,7 @@ async def _alter(client: AsyncClient, numbers: tuple[int, int, int]) -> None:
 
 
 def _is_temporary(error: KVError) -> bool:
-    return any(words in str(error) for words in _TEMPORARY_REFUSALS)
+    return error.reason in _TEMPORARY_REFUSALS
 
 
 # ---- adding, removing and replacing nodes ----

@@ -13,11 +13,11 @@ from collections.abc import Iterable, Iterator
 from kvclient._api.async_client import AsyncClient
 from kvclient.errors import KVError
 from kvclient.results import ReplicaReport
+from kvproto.replica_answers import ANSWERED
 
 READERS = 64
 _PAUSE_S = 0.2
 _READ_S = 5.0
-_ANSWERED = ("record", "absent")
 
 Key = tuple[str, str]
 """A (keyspace, key) pair."""
@@ -89,4 +89,4 @@ def agree(replicas: Iterable[ReplicaReport]) -> bool:
     """Return whether all primary replicas in `replicas` responded with the same versions."""
     owners = [each for each in replicas if each.is_primary]
     versions = {frozenset(each.versions) for each in owners}
-    return len(versions) == 1 and all(each.answer in _ANSWERED for each in owners)
+    return len(versions) == 1 and all(each.answer in ANSWERED for each in owners)

@@ -28,6 +28,8 @@ from typing import Literal, TypeAlias
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, NodeFiles
 from kvclient.testing.ports import HTTP_PORT_OFFSET
 from kvproto.ready_probe import ReadyResponse, probe_ready
+from kvproto.reasons import Reason
+from kvproto.released_texts import Carrier, decode_reason
 from kvproto.signals import deferred
 from kvproto.tls import TLS
 
@@ -40,8 +42,6 @@ _READY_ANSWER_S = 1.0
 _PAGE_ANSWER_S = 5.0
 """A busy node can take over a second to render its thousands of metrics."""
 _LOG_TAIL = 2_000
-_REMOVED = "was removed"
-"""The text that a node prints if it finds at startup that it was removed from the cluster."""
 
 Standing: TypeAlias = Literal["joining", "inside", "leaving", "outside"]
 """A node's membership state, according to the changes that the test has requested."""
@@ -306,7 +306,10 @@ class NodeProcess:
         """Whether the node has exited because it is no longer a member."""
         if self.standing in ("joining", "inside") or self.exit_status is None:
             return False
-        return self.exit_status == 0 or _REMOVED in self.files.complaints.read_text("utf-8")
+        if self.exit_status == 0:
+            return True
+        output = self.files.complaints.read_text("utf-8")
+        return decode_reason(Carrier.STDERR, output) is Reason.NODE_REMOVED
 
     @property
     def _has_crashed(self) -> bool:

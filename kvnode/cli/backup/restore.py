@@ -45,6 +45,7 @@ from kvnode.core.versions.saved import (
     saved_versions,
 )
 from kvproto.expiry import requested_expiry
+from kvproto.replica_answers import PENDING, UNREACHED
 
 
 class Store(Protocol):
@@ -322,10 +323,10 @@ def _summarise_failures(error: kvclient.Unavailable) -> str:
     """
     nodes = defaultdict[str, list[str]](list)
     for reply in error.replies:
-        if reply.answer == "pending":
+        if reply.answer == PENDING:
             nodes["no response in time"].append(reply.node)
-        elif reply.answer.startswith("unreached: "):
-            nodes[reply.answer.removeprefix("unreached: ")].append(reply.node)
+        elif reply.answer.startswith(f"{UNREACHED}: "):
+            nodes[reply.answer.removeprefix(f"{UNREACHED}: ")].append(reply.node)
         else:
             return ""
     reasons = "; ".join(f"{reason} ({', '.join(names)})" for reason, names in nodes.items())

@@ -20,6 +20,7 @@ from kvnode.lifecycle import cluster_key
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.durable import write_file
+from kvproto.reasons import Reason
 from kvproto.tls import AUTHORITY, TLS, node_files
 
 _CERTS = "certs"
@@ -37,7 +38,7 @@ def prepare(arguments: Arguments) -> Path:
         known = admin_rpc.topology(arguments.join, tls=tls)
     except CommandError as error:
         # The member's advice is meant for clients, and names a flag that `serve` does not have.
-        if certs is None and "requires TLS" in str(error):
+        if certs is None and error.reason is Reason.TLS_REQUIRED:
             raise CommandError(_missing_certs(file, arguments.node)) from error
         raise
     if known is None:

@@ -91,7 +91,7 @@ def _refusal(ended: StreamEnded) -> str:
     """Return the error text of an unavailable node, so that the next node can be tried. Raises
     CommandError if a retry is unsafe or pointless.
     """
-    code, details = ended.status
+    code, details, _ = ended.status
     if isinstance(ended, Unanswered) or code is Code.DEADLINE_EXCEEDED:
         raise CommandError(
             f"{details}: the increment may still be applied; check with `kvnode get`"

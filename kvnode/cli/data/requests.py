@@ -223,7 +223,7 @@ def _replica(report: kvclient.ReplicaReport) -> list[str]:
 
 def _show_siblings(record: kvclient.Record) -> None:
     votes = list(record.votes.values())
-    resolve = resolve_of(record.explain.rule if record.explain else "")
+    resolve = resolve_of(record.confidence)
     shown = shown_outcomes(record.siblings, resolve, wins="won")
     rows = [
         [one.dot, terminal.instant(one.timestamp), str(votes.count(one.dot)), outcome,

@@ -17,12 +17,12 @@ from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
 import kvclient
-from kvclient._calls.commands import NO_COMMANDS
 from kvclient._routing.outages import QuorumLost
 from kvnode.cli.data.spool import Spool
 from kvnode.cli.data.whole_keys import KeyChanged, KeyPage, read_whole
 from kvnode.cli.exports.rows import Missing, Row
 from kvnode.redis.protocol.replies import float_text
+from kvproto.reasons import Reason
 from kvproto.typed_keys import KeyType
 
 _KEYS_AT_ONCE = 32
@@ -138,7 +138,8 @@ def _rows_of_key(
     """Yield a key's rows. `expiry` and `reply` are the replies so far, or their errors."""
     if expiry == -2:
         return  # The key has no members, or was deleted after the scan.
-    if first.key_type is None and NO_COMMANDS in str(expiry):
+    reason = expiry.reason if isinstance(expiry, kvclient.KVError) else None
+    if first.key_type is None and reason is Reason.UNSUPPORTED_COMMANDS:
         return  # The cluster is too old for typed keys, so the value was deleted.
     if not any(isinstance(each, kvclient.KVError) for each in (expiry, reply)):
         rows, following = first.parse(reply, max(0, expiry))

@@ -21,6 +21,7 @@ from kvnode.cli.errors import CommandError, UsageError
 from kvnode.cli.exports.json_lines import is_text
 from kvnode.cli.exports.rows import KEY, VALUE, Row, fields_of
 from kvnode.storage.durable import sync_open, write_file
+from kvproto.reasons import Reason
 
 
 def watch(arguments: Arguments) -> int:
@@ -47,7 +48,7 @@ def watch(arguments: Arguments) -> int:
             advice = "--snapshot and a new --cursor-file" if file else "--snapshot"
             raise CommandError(f"{error} (pass {advice})") from None
         except kvclient.InvalidRequest as error:
-            if cursor and "cursor" in str(error):
+            if cursor and error.reason is Reason.INVALID_CURSOR:
                 raise UsageError(f"{file}: {error}") from None
             raise
     return 0

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from kvnode.core.base.codes import ErrorCode, Outcome
 from kvnode.core.versions.types.header import Header
+from kvproto.reasons import Reason
 
 NodeNumber = int
 
@@ -132,3 +133,4 @@ class Failure(NamedTuple):
     message: str
     retry_after_ms: int
     replies: tuple[ReplyReport, ...]
+    reason: Reason = Reason.OTHER

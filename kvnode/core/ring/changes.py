@@ -61,6 +61,7 @@ from kvnode.core.ring.user_changes import CreateUser as CreateUser
 from kvnode.core.ring.user_changes import RemoveUser as RemoveUser
 from kvnode.core.ring.user_changes import UserChange, with_user
 from kvproto.formatting import listed
+from kvproto.reasons import Reason
 
 DEFAULT_KEYSPACE = "default"
 FLUSH_ID_PREFIX = b"flush of keyspaces "
@@ -205,7 +206,8 @@ def _check_not_rebalancing(topology: Topology, member_changes: Sequence[MemberCh
     if member_changes or topology.transfers or topology.goals or not all_joined:
         raise InvalidChange(
             "cannot change n, r or w during rebalancing: wait until that is done, or "
-            "cancel it (kvnode transfers)"
+            "cancel it (kvnode transfers)",
+            Reason.CHANGE_IN_PROGRESS,
         )
 
 
@@ -230,7 +232,10 @@ def _reconcile_with_keyspace_change(
         return cancelled(topology, epoch)
     if membership.needs_reassignment or membership.successors:
         text = _describe_change(topology.altering[0])
-        raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
+        raise InvalidChange(
+            f"{text}: wait until that is done, or cancel it (kvnode transfers)",
+            Reason.CHANGE_IN_PROGRESS,
+        )
     return topology
 
 
@@ -251,7 +256,7 @@ def _apply_keyspace_change(topology: Topology, change: KeyspaceChange, epoch: in
 def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: int) -> Topology:
     if topology.keyspace(name) is not None:
         # Clients recognize this text, for `exist_ok`.
-        raise InvalidChange(f"keyspace {name} already exists")
+        raise InvalidChange(f"keyspace {name} already exists", Reason.KEYSPACE_EXISTS)
     if not (name.isprintable() and 1 <= len(name.encode()) <= KEYSPACE_NAME_BYTES_MAX):
         most = KEYSPACE_NAME_BYTES_MAX
         raise InvalidChange(f"a keyspace's name must be printable text of 1 to {most} bytes")
@@ -299,7 +304,10 @@ def _altered(
     if any(value != getattr(target, name) for name, value in numbers.items()):
         if keyspace.other is not None:
             text = _describe_change(keyspace)
-            raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
+            raise InvalidChange(
+                f"{text}: wait until that is done, or cancel it (kvnode transfers)",
+                Reason.CHANGE_IN_PROGRESS,
+            )
         check_regions_joined(topology, f"change the level of keyspace {keyspace.name}")
         now = altered(now, _target_settings(topology, now, numbers), epoch)
     kept = (now if each is keyspace else each for each in topology.keyspaces)

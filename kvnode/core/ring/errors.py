@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from kvproto.reasons import ErrorWithReason
 
-class InvalidChange(Exception):
+
+class InvalidChange(ErrorWithReason):
     """The change cannot be applied to this topology."""
 
 

@@ -13,6 +13,7 @@ from kvnode.core.base.codes import ErrorCode
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.writes.operation import Operation
 from kvproto.conditional import Action, ConditionalRequest, decode_request, encode_request
+from kvproto.reasons import Reason
 
 
 class Declined(NamedTuple):
@@ -21,6 +22,7 @@ class Declined(NamedTuple):
     node: int
     code: ErrorCode
     message: str
+    reason: Reason = Reason.OTHER
 
 
 @dataclass(slots=True)

@@ -41,6 +41,7 @@ from kvnode.core.writes.operation import (
     WriteOutcome,
 )
 from kvproto.counter_writers import writer_end_ms
+from kvproto.reasons import Reason
 from kvproto.typed_keys import wrong_type
 
 _split = struct.Struct(">QQ").unpack
@@ -125,7 +126,7 @@ class Increment(Operation):
         writer.
         """
         if has_ended(_split(write.write_id)[0], site.now_ms):
-            raise InvalidWrite(WRITER_HAS_ENDED)
+            raise InvalidWrite(WRITER_HAS_ENDED, Reason.WRITER_EXPIRED)
         count = self._added(write, self._rebased(write, record, site.now_ms))
         return with_count(write, record, count, site)
 
@@ -186,7 +187,7 @@ class Increment(Operation):
         try:
             return count.add(writer, WriterTotal(number, int(self.value)))
         except NotCountable as exc:
-            raise InvalidWrite(str(exc)) from exc
+            raise InvalidWrite(str(exc), exc.reason) from exc
 
     def _changes_base(self, write: ClientWrite, count: CounterState, now_ms: int) -> bool:
         if count.base is None and not self.expires_ms:
@@ -203,7 +204,7 @@ class Increment(Operation):
         base = count.base
         if count.header is not None and (header := count.ruling_header()) is not None:
             if (found := header.type_at(now_ms)) is not None:
-                raise InvalidWrite(wrong_type(found))
+                raise InvalidWrite(wrong_type(found), Reason.WRONG_TYPE)
             return count.restarted(now_ms, self.expires_ms, is_sure=is_complete)
         if _begins_field(write, count):
             # A tombstone's timestamp could be under the hash's watermark, although the command has

@@ -25,10 +25,11 @@ from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.record import EncodedChange
+from kvproto.reasons import ErrorWithReason
 from kvproto.timestamps import ms_of_hlc
 
 
-class InvalidWrite(Exception):
+class InvalidWrite(ErrorWithReason):
     """The operation cannot be applied to the key's record, and a retry would fail too."""
 
 

@@ -41,7 +41,7 @@ from kvnode.core.writes.operation import (
     Site,
     WriteOutcome,
 )
-from kvproto.fills import INVALIDATED
+from kvproto.reasons import Reason
 
 _put_encoded = compiled("apply_put")
 
@@ -71,7 +71,9 @@ class _Overwrite(Operation):
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
         if self.is_explicit and is_invalidated(write.write_id, _unseen(write, record)):
-            raise InvalidWrite(INVALIDATED)
+            raise InvalidWrite(
+                "the key was written while its value was computed", Reason.FILL_INVALIDATED
+            )
         if type_of(record) is COUNTER or (self.is_tombstone and is_restart(write)):
             return self._reset_counter(write, record, site)
         timestamp, seen = Timestamp(write.timestamp), write.seen

@@ -30,6 +30,7 @@ from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import procedures, takers
 from kvnode.redis.typed.summaries import SKIP_COST
+from kvproto.reasons import Reason
 from kvproto.typed_keys import KeyType
 
 POP_ITEMS_MAX = 10_000
@@ -110,7 +111,7 @@ def lset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Replace the item at an index of a list."""
     key, index, item = arguments[1:]
     if integer_or_none(index) is None and not (yield from llen(session, arguments)):
-        raise CommandError("no such key")
+        raise CommandError("no such key", reason=Reason.NO_SUCH_INDEX)
     _require_storable(session, [item])
     yield from _call(session, key, procedures.list_set, b"%d" % integer(index), item)
     return OK

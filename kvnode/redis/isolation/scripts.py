@@ -23,7 +23,7 @@ from kvnode.redis.execution.table import NO_KEYS, Command
 from kvnode.redis.isolation.buffer import NeedsLocks, fits, run_atomically
 from kvnode.redis.isolation.locks import Locks, require_allowed, run_locked
 from kvnode.redis.procedures.steps import Steps
-from kvnode.redis.protocol.replies import CommandError, Reply
+from kvnode.redis.protocol.replies import CommandError, Reply, WrongArity
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.access import is_usable
 from kvnode.redis.values.latching import (
@@ -137,12 +137,10 @@ class Calls:
     def _check(self, arguments: list[bytes]) -> Command:
         try:
             command = find_command(arguments)
+        except WrongArity:
+            raise CommandError("Wrong number of args calling Redis command from script") from None
         except CommandError as error:
             why = str(error).removeprefix("ERR ")
-            if why.startswith("wrong number"):
-                raise CommandError(
-                    "Wrong number of args calling Redis command from script"
-                ) from None
             raise CommandError(f"Unknown Redis command called from script: {why}") from None
         if not is_allowed_in_scripts(command):
             raise CommandError("This Redis command is not allowed from script")

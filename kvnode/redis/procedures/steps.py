@@ -26,8 +26,8 @@ from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.core.requests.latches.requester import Hold
 from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.runtime.clients.requests import Read, Request, ScanRequest
+from kvproto.reasons import Reason
 from kvproto.traces import Trace
-from kvproto.typed_keys import WRONG_TYPE
 
 T = TypeVar("T")
 
@@ -76,9 +76,11 @@ def error_of(failure: Failure) -> CommandError:
     """Return the error reply for a failed request."""
     if failure.outcome is Outcome.UNCERTAIN:
         return CommandError(failure.message, "UNCERTAIN")
-    if failure.message.startswith(WRONG_TYPE):
+    if failure.reason is Reason.WRONG_TYPE:
         return WrongType()
-    return CommandError(failure.message, _ERROR_CODES.get(failure.code, "ERR"), failure.code)
+    return CommandError(
+        failure.message, _ERROR_CODES.get(failure.code, "ERR"), failure.code, failure.reason
+    )
 
 
 def execute(request: Request) -> Steps[Any]:

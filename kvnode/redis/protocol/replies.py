@@ -22,6 +22,7 @@ from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from kvnode.core.messages.events import ErrorCode
+from kvproto.reasons import ErrorWithReason, Reason
 
 _SHOWN_CHARS = 128
 _COPIED_BYTES = 128
@@ -64,17 +65,24 @@ class NullArray:
     """The absence of an array. RESP 2 distinguishes it from the absence of a string."""
 
 
-class CommandError(Exception):
+class CommandError(ErrorWithReason):
     """An error reply. A command raises it, and the connection stays open.
 
     Args:
         message: What failed. Quote a client's input with `shown`.
         code: The first word of the reply, by which clients choose an exception class.
         cause: The outcome for the node's metrics, if `code` does not determine it.
+        reason: The specific cause, which only gRPC clients receive.
     """
 
-    def __init__(self, message: str, code: str = "ERR", cause: ErrorCode | None = None) -> None:
-        super().__init__(f"{code} {message}")
+    def __init__(
+        self,
+        message: str,
+        code: str = "ERR",
+        cause: ErrorCode | None = None,
+        reason: Reason = Reason.OTHER,
+    ) -> None:
+        super().__init__(f"{code} {message}", reason)
         self.code, self.cause = code, cause
 
     @staticmethod
@@ -101,7 +109,11 @@ class WrongType(CommandError):
     """
 
     def __init__(self) -> None:
-        super().__init__("Operation against a key holding the wrong kind of value", "WRONGTYPE")
+        super().__init__(
+            "Operation against a key holding the wrong kind of value",
+            "WRONGTYPE",
+            reason=Reason.WRONG_TYPE,
+        )
 
 
 Reply: TypeAlias = (

@@ -19,9 +19,9 @@ from typing import Any, Final
 from kvnode.redis.procedures.steps import Steps, wait
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, CallerConnection, Gate
-from kvnode.runtime.access.passwords import WRONG
 from kvnode.runtime.access.principals import ANYBODY, Principal, login_failed
 from kvnode.runtime.clients.requests import Caller
+from kvproto.reasons import Reason
 from kvproto.status import Code, StreamEnded
 
 DEFAULT_USER: Final = "default"
@@ -85,10 +85,10 @@ class Login:
         try:
             user = yield from wait(self._run(self._gate.log_in(self._connection, *credentials)))
         except StreamEnded as refused:
-            code, text = refused.status
+            code, text, reason = refused.status
             if code is not Code.UNAUTHENTICATED:
                 raise CommandError(text, "TRYAGAIN") from None
-            raise wrong_password("" if text.endswith(WRONG) else text) from None
+            raise wrong_password("" if reason is Reason.WRONG_PASSWORD else text) from None
         if (caller := self._callers.of(user)) is NOBODY:  # The user was removed meanwhile.
             raise wrong_password()
         return caller

@@ -22,6 +22,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvproto.tls import NODE_URI, USER_URI, load, node_name, read_file
 
+_HOSTNAME_MISMATCH = 62
+"""OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH."""
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 _USAGES = {
     ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",
@@ -76,7 +78,7 @@ def check(files: Sequence[Path], uri: str) -> Expiry:
         _handshake(files, host)
     except ssl.SSLError as error:
         why = getattr(error, "verify_message", None) or error.reason or str(error)
-        if why.startswith("Hostname mismatch"):
+        if getattr(error, "verify_code", None) == _HOSTNAME_MISMATCH:
             raise ValueError(
                 f"{file} lacks the DNS name {host}, by which other nodes recognize this node"
             ) from error

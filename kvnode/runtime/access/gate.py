@@ -32,6 +32,7 @@ from kvnode.runtime.access.certificates import Certificates, holder_of, identiti
 from kvnode.runtime.access.principals import Principal, decode_forwarded, denial, login_failed
 from kvnode.runtime.access.route_permissions import AUDITED, METHODS, Requirement
 from kvnode.runtime.access.unauthenticated import Ticket
+from kvproto.reasons import Reason
 from kvproto.status import Code, StreamEnded
 
 log = logging.getLogger(__name__)
@@ -191,7 +192,7 @@ class Gate:
         elif len(identities(connection.certificate)) > 1:
             text = "authentication failed: the certificate has more than one kvnode:// identity"
             self._log_denial("unknown_caller", connection.host, text)
-            raise StreamEnded(Code.UNAUTHENTICATED, text)
+            raise StreamEnded(Code.UNAUTHENTICATED, text, Reason.LOGIN_FAILED)
         else:
             caller = connection.holder = self.bearer(connection)
         if connection.ticket is not None and caller.is_known:
@@ -250,10 +251,10 @@ class Gate:
         try:
             user = await self.passwords.check(name, password, connection.host)
         except StreamEnded as refused:
-            code, cause = refused.status
+            code, cause, reason = refused.status
             if code is not Code.UNAUTHENTICATED:
                 raise
-            raise StreamEnded(code, login_failed(name, cause)) from None
+            raise StreamEnded(code, login_failed(name, cause), reason) from None
         connection.logins[name] = given, user.password
         return user
 
@@ -320,7 +321,7 @@ class Gate:
         self.note_denial(caller, path)
         if need is None or not caller.is_known:
             text = login_failed(caller.name, "no such user") if caller.name else UNKNOWN
-            raise StreamEnded(Code.UNAUTHENTICATED, text)
+            raise StreamEnded(Code.UNAUTHENTICATED, text, Reason.LOGIN_FAILED)
         if path in AUDITED:
             note(AUDITED[path], "denied", caller=caller)
         action, user = f"use {path}, which requires {need.value}", caller.find()
@@ -368,7 +369,11 @@ def credentials(authorization: str) -> tuple[str, str]:
         text = "the authorization header must be 'Basic' followed by name:password in base64"
         raise StreamEnded(Code.UNAUTHENTICATED, text) from error
     if not colon or len(password) > PASSWORD_CHARS_MAX:
-        raise StreamEnded(Code.UNAUTHENTICATED, login_failed(name, "wrong name or password"))
+        raise StreamEnded(
+            Code.UNAUTHENTICATED,
+            login_failed(name, "wrong name or password"),
+            Reason.WRONG_PASSWORD,
+        )
     return name, password
 
 

@@ -15,7 +15,7 @@ import grpc
 
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.access.principals import CALLER, FORWARDED_HEADER, Principal
-from kvnode.runtime.grpc_wire import STATUS_CODES
+from kvnode.runtime.grpc_wire import STATUS_CODES, abort_call
 from kvproto.status import Code, StreamEnded
 
 Admit = Callable[[Any], Awaitable[None]]
@@ -46,8 +46,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
                 caller = await self._caller(context)
                 self._gate.admit(caller, path)
             except StreamEnded as refused:
-                code, details = refused.status
-                await context.abort(STATUS_CODES[code], details)
+                code, details, reason = refused.status
+                await abort_call(context, STATUS_CODES[code], details, reason)
             CALLER.set(caller)
 
         return admit

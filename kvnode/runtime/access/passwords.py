@@ -31,6 +31,7 @@ from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
 from kvnode.core.ring.rights import User
+from kvproto.reasons import Reason
 from kvproto.status import Code, Status, StreamEnded
 
 _TRIES, _TRIES_OF_HOST = 10, 100
@@ -45,7 +46,7 @@ At 50 ms each, more could not finish before their connections' authentication de
 """
 WRONG = "wrong name or password"
 
-_WRONG = Status(Code.UNAUTHENTICATED, WRONG)
+_WRONG = Status(Code.UNAUTHENTICATED, WRONG, Reason.WRONG_PASSWORD)
 _BUSY = Status(Code.RESOURCE_EXHAUSTED, "too many logins are waiting: try again")
 
 FindUser = Callable[[str], User | None]
@@ -183,7 +184,7 @@ class Passwords:
         of_host = _TRIES_OF_HOST - self._recently_wrong(check.host, b"")
         if of_name <= 0 or of_host <= 0:
             text = f"too many wrong passwords from {check.host}: wait a minute"
-            return Status(Code.UNAUTHENTICATED, text)
+            return Status(Code.UNAUTHENTICATED, text, Reason.LOGIN_FAILED)
         is_right = self._known.get(check.mark)
         if is_right is None:
             return None

@@ -35,9 +35,10 @@ from kvnode.runtime.admin.users import UserCalls, is_own_password, require_right
 from kvnode.runtime.clients.codec import STATUSES
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.grpc_wire import UnaryMethod, parsed
+from kvnode.runtime.grpc_wire import UnaryMethod, abort_call, parsed
 from kvnode.storage.tuning import Tuning
 from kvproto import kv_pb2
+from kvproto.reasons import Reason
 
 Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
@@ -94,15 +95,15 @@ class ChangeCalls:
         if not is_own_password(request.changes):
             await self._require_right("change", request, context)
         if why := self._why_isolated():
-            await context.abort(grpc.StatusCode.UNAVAILABLE, why)
+            await abort_call(context, grpc.StatusCode.UNAVAILABLE, why)
         if len(request.id) != _ID_BYTES:
             text = f"a change needs an id of {_ID_BYTES} bytes"
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
+            await abort_call(context, grpc.StatusCode.INVALID_ARGUMENT, text)
         changes, _ = await self._read(request, context, is_plan=False)
         outcome = await self._execute(request, changes, context)
         note("change", outcome.why or f"made, epoch {outcome.epoch}", request)
         if outcome.result is not ProposalResult.MADE:
-            await context.abort(_CODES[outcome.result], outcome.why)
+            await abort_call(context, _CODES[outcome.result], outcome.why, outcome.reason)
         return kv_pb2.ChangeTopologyResponse(epoch=outcome.epoch).SerializeToString()
 
     async def _execute(
@@ -140,7 +141,7 @@ class ChangeCalls:
             require_right(request.changes)
         except InvalidOperation as refused:
             note(action, "denied", request)
-            await context.abort(STATUSES[refused.code], str(refused))
+            await abort_call(context, STATUSES[refused.code], str(refused))
 
     # ---- dry runs (PlanTopology) ---------------------------------------------------------
 
@@ -160,7 +161,7 @@ class ChangeCalls:
             self._node.proposer.check(changes)
             planned = plan(topology, changes, view, may_split=self._node.proposer.may_split)
         except InvalidChange as exc:
-            await context.abort(_CODES[ProposalResult.IMPOSSIBLE], str(exc))
+            await abort_call(context, _CODES[ProposalResult.IMPOSSIBLE], str(exc), exc.reason)
             raise
         warnings = [*planned.warnings, *(text for each in joining for text in each.warnings)]
         if changes and (why := self._node.proposer.why_undecidable(changes)):
@@ -211,7 +212,7 @@ class ChangeCalls:
         )
         if request.cluster_id not in (b"", self._node.topology.cluster_id):
             text = f"this node belongs to another cluster, {self._node.topology.name}"
-            await context.abort(grpc.StatusCode.PERMISSION_DENIED, text)
+            await abort_call(context, grpc.StatusCode.PERMISSION_DENIED, text, Reason.OTHER_CLUSTER)
         return request
 
     async def _read(
@@ -228,7 +229,8 @@ class ChangeCalls:
                 *(self._meet(each, is_plan=is_plan) for each in joining_nodes_of(changes).values())
             )
         except ValueError as exc:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(exc))
+            reason = Reason.NODE_NOT_RUNNING if isinstance(exc, NotRunning) else Reason.OTHER
+            await abort_call(context, grpc.StatusCode.INVALID_ARGUMENT, str(exc), reason)
             raise
         return changes, joining
 

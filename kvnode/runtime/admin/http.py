@@ -157,7 +157,7 @@ class HttpServer(Collector):
             try:
                 caller = await authorize(self.gate, request.connection, request.path, authorization)
             except StreamEnded as refused:
-                code, why = refused.status
+                code, why, _ = refused.status
                 status, headers = refusal(code)
                 return _text(status, f"{why}\n", headers)
             CALLER.set(caller)  # Each request runs in a task of its own.

@@ -17,7 +17,6 @@ import asyncio
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Protocol
 
-from kvnode.core.constants import NOT_RESPONDING
 from kvnode.core.messages.events import (
     ClientGet,
     ClientOps,
@@ -34,6 +33,7 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.validation import rejection
 from kvnode.runtime.tracing import Tracing, conditional_name
+from kvproto.reasons import Reason
 from kvproto.traces import Trace
 
 Op = ClientGet | ClientWrite | ClientList
@@ -227,7 +227,7 @@ def first_failure(results: Sequence[object]) -> Failure | None:
 
 
 def _may_repeat(op: Op, failure: Failure) -> bool:
-    if NOT_RESPONDING not in failure.message:
+    if failure.reason is not Reason.NOT_RESPONDING:
         return False
     if isinstance(op, ClientWrite):
         return failure.outcome is Outcome.UNCERTAIN and op.operation.may_forward_twice

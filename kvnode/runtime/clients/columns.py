@@ -10,13 +10,16 @@ from typing import Any
 
 from kvnode.core.base.codes import ErrorCode
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
+from kvproto.reasons import ErrorWithReason, Reason
 
 
-class InvalidOperation(Exception):
+class InvalidOperation(ErrorWithReason):
     """A client's request is invalid or not permitted."""
 
-    def __init__(self, text: str, code: ErrorCode = ErrorCode.INVALID_REQUEST) -> None:
-        super().__init__(text)
+    def __init__(
+        self, text: str, code: ErrorCode = ErrorCode.INVALID_REQUEST, reason: Reason = Reason.OTHER
+    ) -> None:
+        super().__init__(text, reason)
         self.code = code
 
 

@@ -199,7 +199,7 @@ class _Preparer:
                     continue
                 unchecked.append(ops[-1])
             except InvalidOperation as exc:
-                ops.append(Failure(op_id, exc.code, _refused(request), str(exc), 0, ()))
+                ops.append(Failure(op_id, exc.code, _refused(request), str(exc), 0, (), exc.reason))
         denials: list[Failure] = []
         self._validator.authorize(unchecked, denials)
         for denial in denials:

@@ -17,6 +17,7 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.runtime.clients.cursors import SEALED
 from kvnode.runtime.clients.requests import FeedRequest
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvproto.reasons import Reason
 
 _HEAD = struct.Struct(">Q8s8s8s")
 _CHECKSUM = struct.Struct(">I")
@@ -38,20 +39,23 @@ def open_cursor(validator: Validator, request: FeedRequest) -> tuple[bytes, int]
     sealed, checksum = request.cursor[: -_CHECKSUM.size], request.cursor[-_CHECKSUM.size :]
     if not sealed.startswith(SEALED) or checksum != _CHECKSUM.pack(zlib.crc32(sealed)):
         raise InvalidOperation(
-            "the cursor is malformed: it is truncated, altered or not from a change feed"
+            "the cursor is malformed: it is truncated, altered or not from a change feed",
+            reason=Reason.INVALID_CURSOR,
         )
     try:
         position = validator.cursors.open(sealed, purpose=_purpose(validator))
     except InvalidOperation:
         raise InvalidOperation(
-            "the cursor belongs to another cluster; start again with a snapshot"
+            "the cursor belongs to another cluster; start again with a snapshot",
+            reason=Reason.INVALID_CURSOR,
         ) from None
     epoch, *digests = _HEAD.unpack_from(position)
     names = ("keyspace", "prefix", "shard")
     for name, issued, given in zip(names, digests, _digests(request), strict=True):
         if issued != given:
             raise InvalidOperation(
-                f"the cursor belongs to another {name}; pass the {name} that it was created with"
+                f"the cursor belongs to another {name}; pass the {name} that it was created with",
+                reason=Reason.INVALID_CURSOR,
             )
     return position[_HEAD.size :], epoch
 

@@ -84,7 +84,7 @@ class FeedService:
             page = await self._run(valid, request, principal)
         except InvalidOperation as exc:
             retry_ms = OVERLOADED_RETRY_MS if exc.code is ErrorCode.OVERLOADED else 0
-            page = Failure(0, exc.code, Outcome.NONE, str(exc), retry_ms, ())
+            page = Failure(0, exc.code, Outcome.NONE, str(exc), retry_ms, (), exc.reason)
         if isinstance(page, Failure):
             self.expired_cursors += page.code is ErrorCode.CURSOR_EXPIRED
             return page

@@ -27,6 +27,8 @@ from kvnode.runtime.waits import Waits
 from kvproto.address import split_address
 from kvproto.http2 import CLUSTER_HEADER
 from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.reasons import REASON_TRAILER
+from kvproto.released_texts import Carrier, decode_reason
 from kvproto.resolver import resolve
 from kvproto.status import Code, StreamEnded
 from kvproto.tls import TLS, node_name
@@ -231,7 +233,9 @@ async def _splice(stream: Stream, call: Any) -> None:
         async for response in call:
             await stream.write(response)
     except grpc.aio.AioRpcError as error:
-        raise StreamEnded(Code(error.code().value[0]), error.details() or "") from error
+        details, trailers = error.details() or "", dict(error.trailing_metadata() or ())
+        reason = decode_reason(Carrier.STATUS, details, str(trailers.get(REASON_TRAILER, "")))
+        raise StreamEnded(Code(error.code().value[0]), details, reason) from error
     finally:
         sender.cancel()
         call.cancel()

@@ -144,7 +144,7 @@ def _combined(op_id: int, pending: PendingIncrement[_Waiter]) -> tuple[ClientWri
 def _needs_new_id(writer: _Writer, result: Result) -> bool:
     """Return whether a write was not counted because of its writer id."""
     if isinstance(result, Failure):
-        return result.outcome is not Outcome.UNCERTAIN and writer.has_ended_early(result.message)
+        return result.outcome is not Outcome.UNCERTAIN and writer.has_ended_early(result.reason)
     # If the replicas have a later write under this writer id, the total here is wrong.
     return isinstance(result, PutResult) and bool(result.latest)
 

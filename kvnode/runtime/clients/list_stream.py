@@ -99,7 +99,7 @@ class ListStream(CallStream[ListResult | Failure]):
             scan = scan_for_caller(self._validator, page_id, request, wire.timeout_ms)
         except InvalidOperation as exc:
             self._pending[page_id] = _PendingPage(wire.id, began, None)
-            self.push([Failure(page_id, exc.code, Outcome.NONE, str(exc), 0, ())])
+            self.push([Failure(page_id, exc.code, Outcome.NONE, str(exc), 0, (), exc.reason)])
         else:
             self._pending[page_id] = _PendingPage(wire.id, began, (request, scan))
             if wire.trace and (trace := extract(wire).get(0)) is not None:

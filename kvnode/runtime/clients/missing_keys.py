@@ -34,8 +34,9 @@ from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.clock import wall_ms
 from kvproto import kv_pb2
 from kvproto.expiry import requested_expiry
-from kvproto.fills import INVALIDATED, fill_id
+from kvproto.fills import fill_id
 from kvproto.parts import is_part_key
+from kvproto.reasons import Reason
 from kvproto.timestamps import ms_of_hlc
 from kvproto.typed_keys import (
     MEMBER_MARK,
@@ -111,7 +112,7 @@ class MissingKeys:
         refused = []
         for at, response in zip(owners, responses, strict=True):
             if isinstance(response, Failure):
-                if response.message != INVALIDATED:
+                if response.reason is not Reason.FILL_INVALIDATED:
                     raise InvalidOperation(response.message, response.code)
                 refused.append(at)
         if refused and attempts == 1:

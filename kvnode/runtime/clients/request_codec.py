@@ -50,6 +50,8 @@ from kvproto import kv_pb2, peer_pb2
 from kvproto.conditional import MalformedConditional
 from kvproto.counter_writers import is_total
 from kvproto.expiry import requested_expiry
+from kvproto.reasons import Reason
+from kvproto.released_texts import Carrier, decode_reason, encode_message
 from kvproto.typed_keys import MemberKey
 
 
@@ -143,7 +145,7 @@ def decode_gets(
                 )
             )  # fmt: skip
         except InvalidOperation as exc:
-            failures.append(Failure(op_id, exc.code, Outcome.NONE, str(exc), 0, ()))
+            failures.append(Failure(op_id, exc.code, Outcome.NONE, str(exc), 0, (), exc.reason))
     return validator.authorize(gets, failures), failures
 
 
@@ -211,7 +213,9 @@ def decode_puts(
             if is_forwarded and collection:
                 key = MemberKey(key)
             elif build is _join and not is_forwarded:
-                raise InvalidOperation(f"flags {flags} are reserved for nodes")
+                raise InvalidOperation(
+                    f"flags {flags} are reserved for nodes", reason=Reason.UNSUPPORTED_FLAGS
+                )
             if is_forwarded and w > spaces[space].n:
                 # The sender may have filled in the default w of the earlier n, so the caller
                 # has made no mistake and can retry.
@@ -229,7 +233,9 @@ def decode_puts(
                 )
             )  # fmt: skip
         except InvalidOperation as exc:
-            failures.append(Failure(op_id, exc.code, Outcome.NOT_APPLIED, str(exc), 0, ()))
+            failures.append(
+                Failure(op_id, exc.code, Outcome.NOT_APPLIED, str(exc), 0, (), exc.reason)
+            )
     return validator.authorize(writes, failures), failures
 
 
@@ -244,7 +250,7 @@ def _check_entry_flags(flags: int, collection: bytes) -> None:
     """Raise InvalidOperation unless the flags are valid for an entry of this collection."""
     if flags & ~(_KEY_FLAGS | _IN_COLLECTION):
         # Clients recognize an outdated node by the first word of this message.
-        raise InvalidOperation(f"flags {flags} are not known here")
+        raise InvalidOperation(f"flags {flags} are not known here", reason=Reason.UNSUPPORTED_FLAGS)
     # The flag is required because older nodes ignore the column, but reject an unknown flag.
     if not (flags & _IN_COLLECTION and collection):
         raise InvalidOperation(
@@ -308,7 +314,8 @@ def encode_failure(failure: Failure, validator: Validator) -> kv_pb2.Failure:
         id=failure.id,
         code=int(failure.code),  # type: ignore[arg-type]
         outcome=int(failure.outcome),  # type: ignore[arg-type]
-        message=failure.message,
+        message=encode_message(Carrier.FAILURE, failure.message, failure.reason),
+        reason=failure.reason.value,
         retry_after_ms=failure.retry_after_ms,
         replies=[
             kv_pb2.Reply(
@@ -334,6 +341,7 @@ def decode_failure(message: kv_pb2.Failure, validator: Validator) -> Failure:
         code, outcome = ErrorCode(message.code), Outcome(message.outcome)
     except ValueError:  # The code is from a newer release, so the write may have been applied.
         code, outcome = ErrorCode.UNCERTAIN, Outcome.UNCERTAIN
+    reason = decode_reason(Carrier.FAILURE, message.message, message.reason)
     return Failure(
-        message.id, code, outcome, message.message, message.retry_after_ms, tuple(replies)
+        message.id, code, outcome, message.message, message.retry_after_ms, tuple(replies), reason
     )

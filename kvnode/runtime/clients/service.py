@@ -66,6 +66,7 @@ from kvnode.runtime.outbox import Outgoing, ReplyQueue
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
+from kvproto.reasons import Reason
 from kvproto.status import Code, StreamEnded
 
 OpT = TypeVar("OpT", ClientGet, ClientWrite)
@@ -291,7 +292,7 @@ class ClientService:
                 stop_writer=stream.outgoing.close,
             )
         except OtherCluster as exc:
-            refused = StreamEnded(Code.PERMISSION_DENIED, str(exc))
+            refused = StreamEnded(Code.PERMISSION_DENIED, str(exc), Reason.OTHER_CLUSTER)
         except InvalidOperation as exc:
             refused = StreamEnded(Code.INVALID_ARGUMENT, str(exc))
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)

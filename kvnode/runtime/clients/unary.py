@@ -28,7 +28,7 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.batches import first_failure
-from kvnode.runtime.clients.codec import STATUSES, encode_detail, never_begun
+from kvnode.runtime.clients.codec import STATUSES, encode_detail
 from kvnode.runtime.clients.conditional_codec import (
     decode_conditional,
     encode_decision,
@@ -157,7 +157,7 @@ class UnaryCalls:
                     raise InvalidOperation("the deadline has passed", ErrorCode.TIMEOUT)
                 response = await method(data, context)
             except InvalidOperation as exc:
-                failure = never_begun(1, if_invalid, exc.code, str(exc))
+                failure = Failure(1, exc.code, if_invalid, str(exc), 0, (), exc.reason)
             except CallFailed as exc:
                 failure = exc.failure
             except grpc.aio.BaseError:

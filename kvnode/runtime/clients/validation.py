@@ -53,6 +53,7 @@ from kvnode.runtime.clients.cursors import CursorCipher
 from kvnode.runtime.clients.requests import Read
 from kvproto.expiry import NEVER
 from kvproto.parts import is_part_key
+from kvproto.reasons import Reason
 from kvproto.timestamps import LOGICAL_BITS
 from kvproto.typed_keys import MEMBER_MARK, MemberKey
 
@@ -160,7 +161,7 @@ class Validator:
             request.with_header, is_use=request.is_use,
         )  # fmt: skip
         if not self.authorize([get], failures):
-            raise InvalidOperation(failures[0].message, failures[0].code)
+            raise InvalidOperation(failures[0].message, failures[0].code, failures[0].reason)
         return get
 
     def build_get(
@@ -263,7 +264,7 @@ class Validator:
         except WrongSignature as exc:
             if self._is_from_dropped_keyspace(keyspace, key, context):
                 return NOTHING_SEEN
-            raise InvalidOperation(str(exc)) from exc
+            raise InvalidOperation(str(exc), reason=Reason.FOREIGN_CONTEXT) from exc
         except ForgedContext as exc:
             raise InvalidOperation(str(exc)) from exc
 
@@ -357,7 +358,9 @@ def retryable(failures: list[Failure], epoch: int) -> list[Failure]:
     return [
         each
         if each.code is ErrorCode.UNAVAILABLE
-        else each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")
+        else each._replace(
+            code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}", reason=Reason.OTHER
+        )
         for each in failures
     ]
 

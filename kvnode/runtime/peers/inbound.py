@@ -55,6 +55,7 @@ from kvnode.runtime.peers.link import BULK, LINK, payload
 from kvnode.runtime.peers.publications import Publication, decode_publications
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvproto import peer_pb2
+from kvproto.reasons import Reason
 from kvproto.status import Code, StreamEnded
 
 log = logging.getLogger(__name__)
@@ -361,7 +362,7 @@ class InboundLinks:
         topology = self.identity.topology
         if frame.cluster != topology.cluster_id:
             text = "this node belongs to another cluster"
-            raise StreamEnded(Code.PERMISSION_DENIED, text)
+            raise StreamEnded(Code.PERMISSION_DENIED, text, Reason.OTHER_CLUSTER)
         _require_own(frame.hello.node)
         handshake = Handshake(frame, topology.member(frame.hello.node))
         if (receiver := self.identity.receiver_of(frame.hello)) != self.identity.id:

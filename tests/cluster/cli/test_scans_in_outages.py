@@ -12,6 +12,7 @@ from kvclient._calls import scan_pages
 from kvclient.testing import Cluster
 from kvnode.cli.cluster import target
 from kvnode.cli.main import main
+from kvproto.reasons import Reason
 from tests.support.processes.cluster_state import wait_noticed
 from tests.support.processes.commands import suspended
 
@@ -92,4 +93,4 @@ def test_a_scan_survives_an_outage_that_is_shorter_than_the_limit(cluster, monke
     cut(cluster)
     assert main(["count", "k", "--seeds", cluster.seeds, "--consistency", "each"]) == 0
     assert capsys.readouterr().out == f"{KEYS}\n"
-    assert "replicas are reachable" in refusals[0]
+    assert refusals[0] in (Reason.TOO_FEW_REPLICAS, Reason.TOO_FEW_IN_REGION)

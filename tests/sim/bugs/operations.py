@@ -20,6 +20,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.requests.quorum.direct import DirectReader
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.turns import backlog
+from kvproto.reasons import Reason
 from tests.sim.bugs.planted import Place, mutant
 
 # ---- outcomes ------------------------------------------------------------------------------------
@@ -30,8 +31,8 @@ def _uncertain_reported_as_not_applied() -> Sequence[Place]:
     """A coordinator reports a write as not applied although some replicas may have stored it."""
     uncertain = WriteOp.uncertain
 
-    def broken(self: WriteOp, why: str, now: Instant) -> Failure:
-        failure = uncertain(self, why, now)
+    def broken(self: WriteOp, why: str, now: Instant, reason: Reason = Reason.OTHER) -> Failure:
+        failure = uncertain(self, why, now, reason)
         return failure._replace(code=ErrorCode.UNAVAILABLE, outcome=Outcome.NOT_APPLIED)
 
     return [(WriteOp, "uncertain", broken)]

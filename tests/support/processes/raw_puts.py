@@ -9,7 +9,9 @@ import grpc
 
 from kvnode.core import constants
 from kvproto import kv_pb2
-from kvproto.counter_writers import WRITER_ID, first_writer_id
+from kvproto.counter_writers import first_writer_id
+from kvproto.reasons import Reason
+from kvproto.released_texts import Carrier, decode_reason
 from tests.support.clients import wire
 from tests.support.processes.outages import Rig
 
@@ -45,6 +47,7 @@ def count_briefly(rig: Rig, node: str, keys: list[bytes]) -> None:
         first = first_writer_id(int(1000 * time.time()) + life_ms)
         ids = [(first + at).to_bytes(8) + (1).to_bytes(8) for at in range(len(keys))]
         failures = send_puts(rig, node, keys, b"1", flag=kv_pb2.PUT_INCREMENT, write_ids=ids)
-        assert all(WRITER_ID in str(failure) for failure in failures), failures
+        reasons = [decode_reason(Carrier.FAILURE, each.message, each.reason) for each in failures]
+        assert all(reason is Reason.WRITER_EXPIRED for reason in reasons), failures
         # These writers had ended before they arrived.
         keys, life_ms = [keys[failure.id - 1] for failure in failures], 2 * life_ms

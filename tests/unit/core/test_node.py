@@ -47,6 +47,7 @@ from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.request_tags import job_tag
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
+from kvproto.reasons import Reason
 from tests.support.core.host import Host
 from tests.support.core.single_node import ME, SESSION, clock, link, ops, single_node, writes
 from tests.unit.core.builders import (
@@ -221,7 +222,7 @@ def is_refused(host: Host, *clocks: PeerClock) -> bool:
         return False
     failure = refusal(turn)
     assert failure.code is ErrorCode.UNAVAILABLE
-    assert "clock differs" in failure.message
+    assert failure.reason is Reason.WRONG_CLOCK
     return True
 
 

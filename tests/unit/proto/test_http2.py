@@ -20,6 +20,7 @@ from kvproto.frames import PREFACE, Kind, ProtocolError, frame, is_single
 from kvproto.headers import HeaderDecoder, encode_headers
 from kvproto.http2 import Connection
 from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.reasons import Reason
 from kvproto.status import Code, Status
 
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
@@ -237,6 +238,15 @@ def test_a_password_is_not_logged_at_debug_level(caplog: pytest.LogCaptureFixtur
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("reason", [Reason.OTHER, Reason.OTHER_CLUSTER, Reason.TLS_REQUIRED])
+def test_status_keeps_its_reason_whatever_its_message_says(reason: Reason) -> None:
+    client, server = met()
+    server.end(Status(Code.PERMISSION_DENIED, "ada may not read 'another cluster'", reason))
+    client.receive(said(server))
+    assert client.status is not None
+    assert client.status.reason is reason
+
+
 @given(st.sampled_from(Code), st.text(max_size=http2._DETAILS_CHARS_MAX), st.booleans())
 def test_status_round_trips(code: Code, details: str, has_spoken: bool) -> None:
     client, server = met()

@@ -156,7 +156,7 @@ def told(end: End) -> tuple[Code, str]:
     """Return the status that an end reports after its connection has closed."""
     end.tls.connection_lost(None)
     assert isinstance(end.talker.lost, StreamEnded), end.talker.lost
-    return end.talker.lost.status
+    return end.talker.lost.status[:2]
 
 
 def test_wrong_host_name_is_reported_on_both_sides(authority):

@@ -21,10 +21,9 @@ from kvclient._calls.members import (
 )
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
+from kvproto.reasons import Reason
 
 End: TypeAlias = Literal["left", "right"]
-
-_NO_SUCH_INDEX = ("index out of range", "no such key")
 
 
 class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
@@ -189,7 +188,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         try:
             await self._run("LSET", index_of(index), *self._encoded(item), timeout=timeout)
         except InvalidRequest as error:
-            if str(error) not in _NO_SUCH_INDEX:
+            if error.reason is not Reason.NO_SUCH_INDEX:
                 raise
             raise IndexError("list assignment index out of range") from None
 

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import Change, RemoveNode, ReplaceNode
 from kvnode.core.ring.topology import Topology
+from kvproto.reasons import Reason
 
 
 class ProposalResult(Enum):
@@ -39,6 +40,7 @@ class ProposalOutcome:
     epoch: int = 0
     """If the change was made, the epoch that contains it."""
     why: str = ""
+    reason: Reason = Reason.OTHER
 
 
 @dataclass(slots=True)

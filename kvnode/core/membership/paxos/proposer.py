@@ -409,7 +409,7 @@ class Proposer:
         except UnknownName as exc:
             return ProposalOutcome(ProposalResult.UNKNOWN, why=str(exc))
         except InvalidChange as exc:
-            return ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc))
+            return ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc), reason=exc.reason)
         return None if proposal.is_proposed else self._unsupported(wanted)
 
     def _unsupported(self, wanted: Topology) -> ProposalOutcome | None:

@@ -128,7 +128,7 @@ class QuorumRecovery:
         try:
             check_names(proposal.changes, topology, self._number, near)
         except InvalidChange as exc:
-            self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
+            self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc), reason=exc.reason))
 
     def follow(self, topology: Topology) -> None:
         """Report the pending recovery as successful if the new topology lists it as applied."""
@@ -189,7 +189,7 @@ class QuorumRecovery:
         try:
             value = self._choose(answers, self._proposal, topology)
         except InvalidChange as exc:
-            self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
+            self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc), reason=exc.reason))
             return
         self._awaited = BallotKind.ACCEPTED
         self._proposal.is_proposed = True

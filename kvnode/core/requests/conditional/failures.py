@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome, Status
 from kvnode.core.requests.conditional.round import Call, Round
 from kvnode.core.ring.topology import Topology
+from kvproto.reasons import Reason
 
 _REFUSALS = {
     Status.ABSTAINED: "cannot read its copy of the key",
@@ -15,12 +16,12 @@ _REFUSALS = {
 }
 
 
-def failure_of(call: Call, code: ErrorCode, why: str) -> Failure:
+def failure_of(call: Call, code: ErrorCode, why: str, reason: Reason = Reason.OTHER) -> Failure:
     """Return the failure of an operation. It is UNCERTAIN if the operation was proposed."""
     if call.is_proposed:
         text = f"the write was proposed and may still take effect, but {why}"
         return Failure(call.write.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, ())
-    return Failure(call.write.id, code, Outcome.NOT_APPLIED, why, 0, ())
+    return Failure(call.write.id, code, Outcome.NOT_APPLIED, why, 0, (), reason)
 
 
 def timeout_reason(round_: Round, topology: Topology) -> str:

@@ -52,7 +52,7 @@ from kvnode.core.requests.conditional.acceptor import KeyAcceptor
 from kvnode.core.requests.conditional.apply import AppliedBatch, Attempt, apply_batch
 from kvnode.core.requests.conditional.contention import Contention
 from kvnode.core.requests.conditional.failures import failure_of
-from kvnode.core.requests.conditional.queues import Environment, KeyQueues, Reason
+from kvnode.core.requests.conditional.queues import Environment, KeyQueues, Obstacle
 from kvnode.core.requests.conditional.quorums import plain_quorums, quorums_of
 from kvnode.core.requests.conditional.register import (
     current_version,
@@ -160,7 +160,7 @@ class KeyProposer:
 
     # ---- operations ----------------------------------------------------------------------
 
-    def obstacle(self, write: ClientWrite) -> Reason | None:
+    def obstacle(self, write: ClientWrite) -> Obstacle | None:
         """Return why this node cannot propose for an operation now, or None if it can."""
         assert isinstance(write.operation, Conditional)
         if self._replica.refusal(is_delete=not write.operation.adds_data, write=write) is not None:
@@ -421,7 +421,7 @@ class KeyProposer:
                 )
                 state = register_of(record, current, reaped, site)
         except InvalidWrite as exc:
-            self._refuse_batch(round_, str(exc), unsuitable(record, keyspace.resolve, site))
+            self._refuse_batch(round_, exc, unsuitable(record, keyspace.resolve, site))
             return True
         applied = apply_batch(
             state,
@@ -447,14 +447,17 @@ class KeyProposer:
         self._accept(round_, held, build(key, record, applied.state, round_.ballot, site))
         return True
 
-    def _refuse_batch(self, round_: Round, why: str, raw_result: ConditionalResult) -> None:
+    def _refuse_batch(
+        self, round_: Round, error: InvalidWrite, raw_result: ConditionalResult
+    ) -> None:
         """Answer a batch whose key is unsuitable for it, and go on with the next batch."""
         for call in round_.calls[: round_.size]:
             if call.attempt.request.is_raw and not call.is_proposed:
                 result = PutResult(call.write.id, b"", (), 0, 0, encode_result(raw_result))
                 self.queues.answer(call, result)
             else:
-                self.queues.answer(call, failure_of(call, ErrorCode.INVALID_REQUEST, why))
+                failure = failure_of(call, ErrorCode.INVALID_REQUEST, str(error), error.reason)
+                self.queues.answer(call, failure)
         self._end_batch(round_)
 
     def _is_chosen(self, round_: Round, *, is_own: bool) -> bool:
@@ -626,7 +629,7 @@ class KeyProposer:
                 return True
         return False
 
-    def _hand_back(self, round_: Round, reason: Reason | None = None) -> None:
+    def _hand_back(self, round_: Round, reason: Obstacle | None = None) -> None:
         """Pass on the operations of a key for which this node can no longer propose.
 
         A `reason` is one that `obstacle` cannot see. It keeps the operations from coming back.

@@ -27,7 +27,7 @@ from kvnode.core.requests.conditional.round import Call, Phase, Round
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.paxos_note import NO_BALLOT
 
-Reason = tuple[ErrorCode, str]
+Obstacle = tuple[ErrorCode, str]
 
 
 class Environment(Protocol):
@@ -154,7 +154,7 @@ class KeyQueues:
                 why = timeout_reason(round_, topology)
                 self.answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
 
-    def give_up(self, round_: Round, why: Reason) -> None:
+    def give_up(self, round_: Round, why: Obstacle) -> None:
         """Fail all operations of a key."""
         for call in round_.calls:
             self.answer(call, failure_of(call, *why))

@@ -39,6 +39,7 @@ from kvnode.core.versions.types.table import (
 )
 from kvnode.core.writes.operation import InvalidWrite, Site
 from kvproto.conditional import ConditionalResult, Verdict
+from kvproto.reasons import Reason
 from kvproto.reserved import MANIFEST_MARK
 from kvproto.typed_keys import type_in, wrong_type
 
@@ -81,7 +82,7 @@ def current_version(
     if type_of(record).is_convergent:
         record = without_replaced_tombstones(record, site.now_ms)
         if type_of(record).is_convergent:
-            raise InvalidWrite(_why_unsuitable(record, site.now_ms))
+            raise _unsuitable_error(record, site.now_ms)
     current = record.versions[0]
     if takes_newest:
         current = max(record.versions, key=lambda one: (one.timestamp, one.dot))
@@ -101,15 +102,15 @@ def require_whole(value: bytes) -> None:
         )
 
 
-def _why_unsuitable(record: Record, now_ms: int) -> str:
+def _unsuitable_error(record: Record, now_ms: int) -> InvalidWrite:
     shown = visible(record, now_ms)[0]
     if (found := type_in(shown.value)) is not None:
-        return wrong_type(found)
+        return InvalidWrite(wrong_type(found), Reason.WRONG_TYPE)
     if type_of(record) is not COUNTER or not (
         shown.is_tombstone or COUNTER.state_of(record.versions).is_plain()
     ):
-        return "the key is a counter, and counters have no conditional calls"
-    return (
+        return InvalidWrite("the key is a counter, and counters have no conditional calls")
+    return InvalidWrite(
         "the key was a counter or a typed key, and has no conditional calls until all nodes run "
         "0.4.0 or later"
     )

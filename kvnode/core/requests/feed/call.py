@@ -44,6 +44,7 @@ from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.scopes import reads_within
+from kvproto.reasons import Reason
 from kvproto.stragglers import CONCLUSIVE
 
 REFRESH_US = 2_000_000
@@ -200,7 +201,9 @@ class FeedCall:
         is_bound = cursor is not None and gaps.stays_bound(cursor, topology, keyspace)
         self._region = region if is_bound or reads_within(topology, keyspace, region) else ""
         if self._local.coordinator.clock_is_off:
-            self.result = self._unavailable(CLOCK_IS_OFF)
+            self.result = failed(
+                self.request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF, Reason.WRONG_CLOCK
+            )
         else:
             self._cursor = cursor and gaps.bound_to(
                 gaps.with_members(cursor, topology), topology, self._region
@@ -480,6 +483,8 @@ class FeedCall:
         return failed(self.request, ErrorCode.UNAVAILABLE, text)
 
 
-def failed(request: ChangesRequest, code: ErrorCode, text: str) -> Failure:
+def failed(
+    request: ChangesRequest, code: ErrorCode, text: str, reason: Reason = Reason.OTHER
+) -> Failure:
     """Return the failure of a call."""
-    return Failure(request.id, code, Outcome.NONE, text, 0, ())
+    return Failure(request.id, code, Outcome.NONE, text, 0, (), reason)

@@ -12,6 +12,7 @@ from kvnode.core.messages.journal import JournalResponse, JournalWake
 from kvnode.core.requests.feed.call import FeedCall, Moment, failed
 from kvnode.core.requests.feed.cursor import decode_cursor
 from kvnode.core.requests.feed.local_requests import LocalRequests
+from kvproto.reasons import Reason
 
 
 class FeedCoordinator:
@@ -34,7 +35,9 @@ class FeedCoordinator:
         try:
             cursor = decode_cursor(request.cursor) if request.cursor else None
         except ValueError as exc:
-            failure = failed(request, ErrorCode.INVALID_REQUEST, f"invalid cursor: {exc}")
+            failure = failed(
+                request, ErrorCode.INVALID_REQUEST, f"invalid cursor: {exc}", Reason.INVALID_CURSOR
+            )
             out.changes += ((session, failure),)
             return
         call = FeedCall(request, cursor, self.local, now, self._schedule)

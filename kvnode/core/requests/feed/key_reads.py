@@ -43,6 +43,7 @@ from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.table import ruling_proposal, type_of
 from kvnode.core.writes.conditional import Conditional
 from kvproto.conditional import Action, ConditionalRequest, Verdict, decode_result
+from kvproto.reasons import Reason
 from kvproto.typed_keys import type_in
 
 FIRST_READS, READS_MAX = 16, 256
@@ -176,7 +177,7 @@ class KeyReads:
         is_specific = failure.code in (ErrorCode.CORRUPT_DATA, ErrorCode.OVERLOADED)
         code = failure.code if is_specific else ErrorCode.UNAVAILABLE
         self.failure = self.failure or failure._replace(
-            code=code, outcome=Outcome.NONE, message=text
+            code=code, outcome=Outcome.NONE, message=text, reason=Reason.OTHER
         )
         self._end(key)
 

@@ -16,7 +16,7 @@ from kvnode.core.messages.events import (
     SiblingReport,
     Status,
 )
-from kvnode.core.requests.quorum.read import UNREADABLE, ReadOp
+from kvnode.core.requests.quorum.read import ReadOp
 from kvnode.core.requests.quorum.typed_results import typed_result
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.context import sign_context
@@ -34,6 +34,7 @@ from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import Decision, counted_votes, losers_to, rule_for
 from kvnode.core.versions.types.table import has_increments, ruling_proposal, type_of
+from kvproto.replica_answers import ABSENT, PENDING, RECORD, UNREADABLE, code_of
 
 
 def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
@@ -149,12 +150,12 @@ def _report(op: ReadOp, node: NodeNumber, votes: dict[int, Dot]) -> ReplicaRepor
     reply = replies.answered.get(node)
     vote = name_dot(votes[node]) if node in votes else ""
     if reply is None:
-        answer = replies.failed.get(node, "not asked" if node not in op.contacted else "pending")
-        checksum = "failed" if answer.startswith(UNREADABLE) else "unknown"
+        answer = replies.failed.get(node, "not asked" if node not in op.contacted else PENDING)
+        checksum = "failed" if code_of(answer) in UNREADABLE else "unknown"
         latency = replies.at.get(node, 0)
         return ReplicaReport(node, answer, latency, (), vote, True, is_owner, checksum)
-    kept = "record" if is_owner else "hint"
-    answer = kept if reply.record else "absent"
+    kept = RECORD if is_owner else "hint"
+    answer = kept if reply.record else ABSENT
     return ReplicaReport(
         node, answer, replies.at[node], _dots(op, replies.record_of(node)), vote,
         reply.status is not Status.UNPROVEN, is_owner, "ok",

@@ -12,6 +12,7 @@ from kvnode.core.messages.events import (
     Outcome,
     PutResult,
 )
+from kvproto.reasons import Reason
 
 
 @dataclass(slots=True)
@@ -61,9 +62,9 @@ class ForwardOp:
         self.failed[node] = Outcome.UNCERTAIN
         return None if len(self.failed) < len(self.sent_to) else self.uncertain(why)
 
-    def uncertain(self, why: str) -> Failure:
+    def uncertain(self, why: str, reason: Reason = Reason.OTHER) -> Failure:
         """Return an UNCERTAIN failure, because a node to which the write was forwarded may have
         applied it.
         """
         text = f"the write was forwarded to a replica of the key, but {why}"
-        return Failure(self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, ())
+        return Failure(self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, (), reason)

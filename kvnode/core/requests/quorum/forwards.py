@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from kvnode.core.constants import NOT_RESPONDING
 from kvnode.core.messages.events import (
     ClientWrite,
     ErrorCode,
@@ -31,7 +30,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.requests.quorum.forward_op import ForwardOp
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.writes.conditional import Conditional, Declined
-from kvproto.timestamps import WRONG_CLOCK
+from kvproto.reasons import Reason
 
 _CANNOT_PROPOSE = (
     ErrorCode.UNAVAILABLE,
@@ -40,6 +39,8 @@ _CANNOT_PROPOSE = (
     ErrorCode.STALE_EPOCH,
 )
 _UNSUPPORTED = "no reachable replica of the key supports this kind of write: "
+_RECOVERABLE = (Reason.TOO_MANY_SIBLINGS, Reason.FILL_INVALIDATED, Reason.WRITER_EXPIRED)
+"""The caller can recover from these refusals, even if they come from an outdated replica."""
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
@@ -92,7 +93,7 @@ class Forwards:
             del self._ops.table[op_id]
             self._start(op.origin, (op.request,))
             return
-        if reply.message.startswith(WRONG_CLOCK) and self._try_another(op_id, op):
+        if reply.reason is Reason.WRONG_CLOCK and self._try_another(op_id, op):
             op.failed[node] = reply.outcome  # The node has noticed its wrong clock before this one.
             return
         if reply.code is ErrorCode.STALE_EPOCH:
@@ -105,7 +106,8 @@ class Forwards:
                 op.failed[node] = reply.outcome
                 return
             message = _UNSUPPORTED + reply.message
-            reply = reply._replace(code=ErrorCode.UNAVAILABLE, message=message)
+            reason = reply.reason if reply.reason in _RECOVERABLE else Reason.OTHER
+            reply = reply._replace(code=ErrorCode.UNAVAILABLE, message=message, reason=reason)
         if self._may_pass_elsewhere(op, reply) and self._try_another(op_id, op, only_replicas=True):
             op.failed[node] = reply.outcome
         else:
@@ -130,7 +132,7 @@ class Forwards:
     def on_suspect(self, op_id: int, op: ForwardOp) -> None:
         """Send a forwarded write to another node too, because the node that has it is suspected."""
         if not op.request.operation.may_forward_twice:
-            self._complete(op_id, op, op.uncertain(f"it is {NOT_RESPONDING}"))
+            self._complete(op_id, op, op.uncertain("it is not responding", Reason.NOT_RESPONDING))
         elif not self._try_another(op_id, op) and not self._expects_response(op):
             self._ops.wait_for_suspects(op_id, op)
 
@@ -142,7 +144,7 @@ class Forwards:
         if now >= op.request.deadline_us:
             self._complete(op_id, op, op.uncertain("the deadline passed"))
         elif 0 < op.late_until_us <= now and not self._expects_response(op):
-            self._complete(op_id, op, op.uncertain(f"it is {NOT_RESPONDING}"))
+            self._complete(op_id, op, op.uncertain("it is not responding", Reason.NOT_RESPONDING))
         else:
             self._ops.wake_by(op.request.deadline_us, op_id)
 
@@ -158,7 +160,7 @@ class Forwards:
         if reply.code not in _CANNOT_PROPOSE or self._ops.now >= op.request.deadline_us:
             return False
         code = ErrorCode.UNAVAILABLE if reply.code is ErrorCode.STALE_EPOCH else reply.code
-        declined = (*operation.declined, Declined(node, code, reply.message))
+        declined = (*operation.declined, Declined(node, code, reply.message, reply.reason))
         del self._ops.table[op_id]
         request = op.request._replace(operation=replace(operation, declined=declined))
         self._start(op.origin, (request,))

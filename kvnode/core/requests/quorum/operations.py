@@ -33,13 +33,13 @@ from kvnode.core.requests.quorum.forward_op import ForwardOp
 from kvnode.core.requests.quorum.internal_requests import INTERNAL, InternalRequests
 from kvnode.core.requests.quorum.optimistic_read import OptimisticRead
 from kvnode.core.requests.quorum.read import ReadOp
-from kvnode.core.requests.quorum.replies import UNREACHED
 from kvnode.core.requests.quorum.routes import Routes
 from kvnode.core.requests.quorum.usage import Usage
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvproto.formatting import listed
+from kvproto.replica_answers import UNREACHED
 from kvproto.stragglers import Stragglers
 
 _Request = TypeVar("_Request", ClientGet, ClientWrite)

@@ -33,7 +33,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import TypeAlias
 
-from kvnode.core.constants import NOT_RESPONDING, SILENT_MS, WEAK_WAIT_US
+from kvnode.core.constants import SILENT_MS, WEAK_WAIT_US
 from kvnode.core.messages.events import (
     ClientGet,
     ErrorCode,
@@ -46,7 +46,7 @@ from kvnode.core.messages.events import (
     Status,
 )
 from kvnode.core.requests.quorum.read_effects import ReadEffects
-from kvnode.core.requests.quorum.replies import UNREACHED, ReadReplies, with_node_clock_check
+from kvnode.core.requests.quorum.replies import ReadReplies, with_node_clock_check
 from kvnode.core.requests.quorum.weak_reads import WeakQuorum
 from kvnode.core.ring.quorums import Quorum
 from kvnode.core.ring.topology import Resolve
@@ -55,12 +55,10 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, encode, is_context_only
 from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import Decision, is_conflict, rule_for
+from kvproto.reasons import Reason
+from kvproto.replica_answers import UNREACHED, UNREADABLE, code_of
 from kvproto.stragglers import CONCLUSIVE
 
-UNREADABLE = ("abstained", "damaged")
-"""If an owner's record is damaged, the text reported for that owner starts with one of these words.
-Clients compare these texts, so they must not change.
-"""
 _SESSION_UNMET = "no reachable replica has all the writes that this session has seen"
 
 
@@ -204,7 +202,9 @@ class ReadOp:
         if len(self._reachable) < self.request.r:
             count = f"{len(self._reachable)} of {self.request.r}"
             text = f"read quorum not met: {count} required replicas are reachable"
-            self._fail_with(fx, ErrorCode.UNAVAILABLE, text, self.started_us)
+            self._fail_with(
+                fx, ErrorCode.UNAVAILABLE, text, self.started_us, Reason.TOO_FEW_REPLICAS
+            )
             return
         self._request_more(fx, len(self._reachable) if self._waits_for_all else self.request.r)
         widen_us = 1_000 * self._limits.widen_after_ms
@@ -534,7 +534,7 @@ class ReadOp:
         may_do = self.request.r <= self.replies.usable + len(self.outstanding())
         if may_do and self._wait_for_late(now, fx):
             return
-        if any(answer.startswith(UNREADABLE) for answer in self.replies.failed.values()):
+        if any(code_of(answer) in UNREADABLE for answer in self.replies.failed.values()):
             self._fail(
                 fx, ErrorCode.CORRUPT_DATA, "the record is damaged on too many replicas", now
             )
@@ -581,14 +581,17 @@ class ReadOp:
             if code is not ErrorCode.TIMEOUT and usable < usable + awaited < r:
                 count = f"{usable + awaited} of {r} required replicas can respond"
             why = f"read quorum not met: {count}; {why}"
+        reason = Reason.OTHER
         if code is ErrorCode.UNAVAILABLE and 0 < self._late_until_us <= now and self.outstanding():
-            why = f"{why}; a node is {NOT_RESPONDING}"
-        self._fail_with(fx, code, why, now)
+            why, reason = f"{why}; a node is not responding", Reason.NOT_RESPONDING
+        self._fail_with(fx, code, why, now, reason)
 
-    def _fail_with(self, fx: Effects, code: ErrorCode, text: str, now: Instant) -> None:
+    def _fail_with(
+        self, fx: Effects, code: ErrorCode, text: str, now: Instant, reason: Reason = Reason.OTHER
+    ) -> None:
         self.phase = Phase.DONE
         replies = self.replies.reports((*self.owners, *self.contacted), now - self.started_us)
-        fx.fail(self, Failure(self.request.id, code, Outcome.NONE, text, 0, replies))
+        fx.fail(self, Failure(self.request.id, code, Outcome.NONE, text, 0, replies, reason))
 
     # ---- choosing the nodes to ask -------------------------------------------------------
 

@@ -10,9 +10,9 @@ from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages.events import ClientGet, ClientWrite, ErrorCode, Failure, Instant, Outcome
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock, Timestamp
-from kvproto.timestamps import WRONG_CLOCK
+from kvproto.reasons import Reason
 
-CLOCK_IS_OFF = f"{WRONG_CLOCK} from the cluster's time, so it coordinates no requests"
+CLOCK_IS_OFF = "this node's clock differs from the cluster's time, so it coordinates no requests"
 
 
 def refuse(
@@ -30,7 +30,7 @@ def refuse(
     if now >= request.deadline_us:
         return refuse_late(request, "the deadline passed before the operation started")
     if clock_is_off:
-        return refused(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF)
+        return refused(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF, reason=Reason.WRONG_CLOCK)
     return None
 
 
@@ -59,8 +59,13 @@ def refuse_skew(
 
 
 def refused(
-    request: ClientGet | ClientWrite, code: ErrorCode, text: str, *, retry_after_ms: int = 0
+    request: ClientGet | ClientWrite,
+    code: ErrorCode,
+    text: str,
+    *,
+    retry_after_ms: int = 0,
+    reason: Reason = Reason.OTHER,
 ) -> Failure:
     """Return the failure for an operation that had no effect. A write is `not applied`."""
     outcome = Outcome.NONE if isinstance(request, ClientGet) else Outcome.NOT_APPLIED
-    return Failure(request.id, code, outcome, text, retry_after_ms, ())
+    return Failure(request.id, code, outcome, text, retry_after_ms, (), reason)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
-from kvnode.core.constants import NOT_RESPONDING, WEAK_WAIT_US
+from kvnode.core.constants import WEAK_WAIT_US
 from kvnode.core.messages.events import (
     ClientWrite,
     Instant,
@@ -27,7 +27,6 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.replica.replica import AppliedWrite, Replica
 from kvnode.core.requests.quorum.operations import Operations
-from kvnode.core.requests.quorum.replies import UNREACHED
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.quorums import are_met, by_need, is_counted
 from kvnode.core.settings import Limits
@@ -37,6 +36,8 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, vector_of
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.writer_context import writer_context
+from kvproto.reasons import Reason
+from kvproto.replica_answers import REFUSED, UNREACHED
 
 _NODE_REFUSALS = (
     Status.ABSTAINED, Status.REFUSED_FULL, Status.REFUSED_LOAD, Status.REFUSED_EPOCH,
@@ -130,7 +131,7 @@ class Replication:
             # This node has since received the newer topology that the replica required.
             self.follow(op)
         else:
-            answer = f"refused: {reply.status.name.lower()}"
+            answer = f"{REFUSED}: {reply.status.name.lower()}"
             self.on_node_failed(op, node, answer, may_replace=reply.status in _NODE_REFUSALS)
 
     def on_wake(self, op: WriteOp) -> None:
@@ -147,7 +148,7 @@ class Replication:
         elif ops.now >= op.deadline_us:
             self._fail(op, "the deadline passed")
         elif 0 < op.late_until_us <= ops.now and op.depends_on_suspects():
-            self._fail(op, f"the others are {NOT_RESPONDING}")
+            self._fail(op, "the others are not responding", Reason.NOT_RESPONDING)
         else:
             ops.wake_by(op.deadline_us, op.id + len(op.writes) - 1)
 
@@ -311,6 +312,6 @@ class Replication:
         context = sign_context(self._cluster_key, write.key, seen)
         return PutResult(write.id, context, tuple(op.acked), newer, latest, number, is_weak)
 
-    def _fail(self, op: WriteOp, why: str) -> None:
+    def _fail(self, op: WriteOp, why: str, reason: Reason = Reason.OTHER) -> None:
         if self._ops.remove_writes(op):
-            self._ops.answer(op.origin, op.uncertain(why, self._ops.now))
+            self._ops.answer(op.origin, op.uncertain(why, self._ops.now, reason))

@@ -38,9 +38,7 @@ from kvnode.core.versions.record import (
     metadata_of,
 )
 from kvnode.core.versions.resolve import Confidence, Decision, decide, rule_for
-
-KEEPS_NOTHING = "keeps nothing"
-UNREACHED = "unreached"
+from kvproto.replica_answers import ABSENT, DAMAGED, KEEPS_NOTHING, PENDING, RECORD, UNREACHED
 
 
 class ReadReplies:
@@ -325,9 +323,9 @@ class ReadReplies:
         """
         after = self.at.get(node, waited_us)
         if reply := self.answered.get(node):
-            answer = "record" if reply.record else "absent"
+            answer = RECORD if reply.record else ABSENT
             return ReplyReport(node, answer, after)
-        return ReplyReport(node, self.failed.get(node, "pending"), after)
+        return ReplyReport(node, self.failed.get(node, PENDING), after)
 
     def _undisputed(self, merged: Record) -> Record:
         whole = self.answered.keys() - self.metadata_only.keys()
@@ -342,7 +340,7 @@ class ReadReplies:
             return decode(self._key, data, is_verified=node == self._own)
         except DamagedRecord as exc:
             self._count_as_usable(node, self.answered.pop(node), -1)
-            self.failed[node] = f"damaged: {exc}"
+            self.failed[node] = f"{DAMAGED}: {exc}"
             return EMPTY
 
     def _count_as_usable(self, node: NodeNumber, reply: ReplicaReadReply, step: int) -> None:

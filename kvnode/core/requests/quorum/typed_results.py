@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from kvnode.core.messages.events import ClientGet, Detail, ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.types.counter import COUNTER
+from kvproto.reasons import Reason
 from kvproto.typed_keys import type_in, wrong_type
 
 _NO_DETAIL = Detail((), (), "", (), (), False, False)
@@ -25,4 +26,12 @@ def typed_result(
         return result._replace(detail=(result.detail or _NO_DETAIL)._replace(header=header))
     if (found := type_in(result.value)) is None:
         return result
-    return Failure(request.id, ErrorCode.INVALID_REQUEST, Outcome.NONE, wrong_type(found), 0, ())
+    return Failure(
+        request.id,
+        ErrorCode.INVALID_REQUEST,
+        Outcome.NONE,
+        wrong_type(found),
+        0,
+        (),
+        Reason.WRONG_TYPE,
+    )

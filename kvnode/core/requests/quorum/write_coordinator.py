@@ -53,14 +53,14 @@ from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import FutureRecord, InvalidWrite, RemoteRecord
-from kvproto.mergeable import MERGE_FIRST
+from kvproto.reasons import Reason
 
 _BATCH_MAX = 128
 """The maximum number of writes in one batch. It is limited because a batch may be split once for
 each write, and each split takes time in proportion to the batch's size.
 """
 
-_Reason = tuple[ErrorCode, str]
+_Obstacle = tuple[ErrorCode, str]
 _NO_REPLICA = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
 _UNREADABLE = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
 _UNCHECKED = (ErrorCode.UNAVAILABLE, "this node is still catching up with the key's other replicas")
@@ -244,7 +244,7 @@ class WriteCoordinator:
         """
         ops, number = self._ops, self._replica.number
         declined = [each.node for each in operation.declined]
-        reasons = [(each.code, each.message) for each in operation.declined]
+        obstacles = [(each.code, each.message) for each in operation.declined]
         owners = ops.owners(write.key, write.keyspace.n)
         if (topology := self._replica.topology).is_multi_region:
             at_home = ops.within(topology.home_of(write.keyspace), owners)
@@ -257,18 +257,19 @@ class WriteCoordinator:
                 if (why := why or self._proposer.obstacle(write)) is None:
                     self._proposer.submit(origin, write)
                     return
-                reasons.append(why)
+                obstacles.append(why)
             elif origin >= 0 and ops.can_coordinate(node):
                 self.forwards.forward(origin, write, node)
                 return
-        if not reasons:
+        if not obstacles:
             code, text = _NO_REPLICA
-            reasons.append(_WRONG_NODE if origin < 0 else (code, ops.naming_down(text, owners)))
-        self._refuse(origin, write, reasons[0])
+            obstacles.append(_WRONG_NODE if origin < 0 else (code, ops.naming_down(text, owners)))
+        reason = operation.declined[0].reason if declined else Reason.OTHER
+        self._refuse(origin, write, obstacles[0], reason)
 
     # ---- on other nodes ------------------------------------------------------------------
 
-    def _forward(self, origin: int, write: ClientWrite, route: WriteRoute, why: _Reason) -> None:
+    def _forward(self, origin: int, write: ClientWrite, route: WriteRoute, why: _Obstacle) -> None:
         """Find another coordinator for a write that this node cannot apply as a replica.
 
         The order of preference is a healthy replica, a fallback node (which may be this one), and a
@@ -352,7 +353,8 @@ class WriteCoordinator:
         if missing:
             count = progress(route.quorums, near)
             text = f"write quorum not met: {count} required replicas are reachable"
-            self._refuse(origin, write, (ErrorCode.UNAVAILABLE, self._ops.naming_down(text, away)))
+            why = ErrorCode.UNAVAILABLE, self._ops.naming_down(text, away)
+            self._refuse(origin, write, why, Reason.TOO_FEW_REPLICAS)
         return not missing
 
     def _refuse_unsupported(self, origin: int, write: ClientWrite) -> bool:
@@ -380,11 +382,15 @@ class WriteCoordinator:
     def _refuse_invalid(
         self, origin: int, write: ClientWrite, exc: InvalidWrite | RecordLimitExceeded
     ) -> None:
-        text = str(exc)
         if isinstance(exc, RecordLimitExceeded):
-            text = f"the write would give the key {exc}: {MERGE_FIRST}"
+            text = f"the write would give the key {exc}: read the key and merge its siblings first"
+            reason = Reason.TOO_MANY_SIBLINGS
+        else:
+            text, reason = str(exc), exc.reason
         code = ErrorCode.UNAVAILABLE if isinstance(exc, FutureRecord) else ErrorCode.INVALID_REQUEST
-        self._refuse(origin, write, (code, text))
+        self._refuse(origin, write, (code, text), reason)
 
-    def _refuse(self, origin: int, write: ClientWrite, why: _Reason) -> None:
-        self._ops.answer(origin, refused(write, *why))
+    def _refuse(
+        self, origin: int, write: ClientWrite, why: _Obstacle, reason: Reason = Reason.OTHER
+    ) -> None:
+        self._ops.answer(origin, refused(write, *why, reason=reason))

@@ -41,9 +41,10 @@ from kvnode.core.messages.events import (
     ReplyReport,
 )
 from kvnode.core.replica.replica import AppliedWrite
-from kvnode.core.requests.quorum.replies import UNREACHED
 from kvnode.core.ring.quorums import Quorum, Quorums, by_need, lacking, progress
 from kvnode.core.versions.dvvset import Record
+from kvproto.reasons import Reason
+from kvproto.replica_answers import ACKNOWLEDGED, PENDING, UNREACHED
 
 _deadline_of = attrgetter("deadline_us")
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
@@ -320,15 +321,17 @@ class WriteOp:
         ]
         return lacking(self.quorums, open_slots) > 0
 
-    def uncertain(self, why: str, now: Instant) -> Failure:
+    def uncertain(self, why: str, now: Instant, reason: Reason = Reason.OTHER) -> Failure:
         """Return the failure of a single write that has not met its quorum."""
         waited = now - self.started_us
         count = progress(self.quorums, {self.slot_of(node) for node in self.acked})
         text = f"write quorum not met: {count} required replicas acknowledged; {why}"
         replies = tuple(
-            ReplyReport(node, "acknowledged", self.acked[node])
+            ReplyReport(node, ACKNOWLEDGED, self.acked[node])
             if node in self.acked
-            else self._failed.get(node, ReplyReport(node, "pending", waited))
+            else self._failed.get(node, ReplyReport(node, PENDING, waited))
             for node in (*self.holders, *self._slot_of)
         )
-        return Failure(self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, replies)
+        return Failure(
+            self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, replies, reason
+        )

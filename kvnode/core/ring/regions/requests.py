@@ -22,6 +22,7 @@ from kvnode.core.ring.regions.stages import with_state
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import MemberState, PreferenceList, Region, RegionState
 from kvproto.formatting import count, listed
+from kvproto.reasons import Reason
 
 
 class AddRegion(NamedTuple):
@@ -129,7 +130,8 @@ def _check_idle(topology: Topology, action: str) -> None:
     if topology.transfers or topology.goals or topology.altering or not is_joined:
         raise InvalidChange(
             f"cannot {action} while replicas are moving or a keyspace is being altered: wait "
-            "until that is done, or cancel it (kvnode transfers)"
+            "until that is done, or cancel it (kvnode transfers)",
+            Reason.CHANGE_IN_PROGRESS,
         )
 
 

@@ -49,7 +49,7 @@ from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.base import Crdt
 from kvnode.core.versions.types.header import Header, cleared_by
-from kvproto.counter_writers import WRITER_ID
+from kvproto.reasons import ErrorWithReason, Reason
 from kvproto.typed_keys import TYPED_MARK
 
 FORMAT = 1
@@ -66,13 +66,13 @@ _DECODED_MAX = 16
 CLOSED_ID = b"\xff" * 16
 """The write id of the base that the cleanup job gives a deleted or expired counter."""
 WRITER_HAS_ENDED = (
-    f"the id under which this client increments counters {WRITER_ID} has expired; "
+    "the id under which this client increments counters (its writer id) has expired; "
     "retry with a new one"
 )
 
 
-class NotCountable(Exception):
-    """An increment is impossible, and a retry cannot succeed. The message gives the reason."""
+class NotCountable(ErrorWithReason):
+    """An increment is impossible, and a retry cannot succeed."""
 
 
 class WriterTotal(NamedTuple):
@@ -258,7 +258,7 @@ class CounterState(NamedTuple):
         if base is not None and base.value is not None and _number(base.value) is None:
             raise NotCountable("the key's value is not an integer")
         if writer < totals.horizon:
-            raise NotCountable(WRITER_HAS_ENDED)
+            raise NotCountable(WRITER_HAS_ENDED, Reason.WRITER_EXPIRED)
         known = totals.of.get(writer)
         if known is None and len(totals.of) >= COUNTER_WRITERS_MAX:
             text = (

@@ -25,6 +25,7 @@ from kvnode.redis.typed.lists.home import HomeList, Walk
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvproto.conditional import Verdict
+from kvproto.reasons import Reason
 from kvproto.typed_keys import KeyType
 
 _Body = Callable[[HomeList, list[bytes]], Steps[Reply]]
@@ -260,9 +261,9 @@ def list_set(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
         yield from await_turn(turn)
         for _ in range(_ATTEMPTS_MAX):
             if not home.memory.length:
-                raise CommandError("no such key")
+                raise CommandError("no such key", reason=Reason.NO_SUCH_INDEX)
             if (item := (yield from _at(home, int(arguments[0])))) is None:
-                raise CommandError("index out of range")
+                raise CommandError("index out of range", reason=Reason.NO_SUCH_INDEX)
             call = claims.replacing(home.session, home.key.key, item.name, item.timestamp, value)
             if (seen := (yield from execute(call))).verdict is Verdict.WON:
                 home.memory.newest = max(home.memory.newest, seen.version)

@@ -12,9 +12,17 @@ from kvclient._calls import validation
 from kvclient._calls.update_loop import Change, Steps, merged_value, put_keeping_ttl, updated
 from kvclient._routing import kinds
 from kvclient._routing.operation import GET_EXPLAIN, PUT_EXPLICIT, Operation
-from kvclient.errors import InvalidRequest, PermissionDenied, Timeout, Unavailable, Uncertain
+from kvclient.errors import (
+    InvalidRequest,
+    PermissionDenied,
+    Timeout,
+    Unavailable,
+    Uncertain,
+    with_reason,
+)
 from kvproto import kv_pb2 as pb
-from kvproto.mergeable import MERGE_FIRST, mergeable_id
+from kvproto.mergeable import mergeable_id
+from kvproto.reasons import Reason
 
 
 class Key:
@@ -141,7 +149,8 @@ def test_an_acknowledged_update_succeeds_if_the_write_of_its_merge_fails():
     assert result_of(steps) == b"eggs,milk"
 
 
-CROWDED = f"the write would give the key 129 siblings: {MERGE_FIRST}"
+def crowded(kind):
+    return with_reason(kind("refused"), Reason.TOO_MANY_SIBLINGS)
 
 
 @pytest.mark.parametrize("error", [InvalidRequest, Uncertain])
@@ -150,14 +159,14 @@ def test_an_update_that_meets_the_sibling_limit_merges_its_value_with_the_siblin
     steps = updated("d", "k", lambda old: changes.append(old) or b"milk", merge=union)
     key.finish(next(steps))
     key.versions, key.count = {1: b"eggs", 2: b"figs"}, 2
-    next(steps).error = error(CROWDED)
+    next(steps).error = crowded(error)
     assert finished(key, steps) == b"eggs,figs,milk"
     assert (list(key.versions.values()), changes) == ([b"eggs,figs,milk"], [None])
 
 
 def test_an_update_stays_uncertain_if_its_second_write_is_refused():
     key, steps = Key(), updated("d", "k", adding("milk"), merge=union)
-    for error in (Uncertain(CROWDED), Unavailable("too few replicas")):
+    for error in (crowded(Uncertain), Unavailable("too few replicas")):
         key.finish(next(steps))
         next(steps).error = error
     with pytest.raises(Uncertain):
@@ -266,7 +275,7 @@ def test_a_merge_leaves_out_only_a_put_that_lost_to_a_newer_delete(
 def test_an_update_that_cannot_read_the_crowded_key_reports_why_the_read_failed():
     key, steps = Key(), updated("d", "k", adding("milk"), merge=union)
     key.finish(next(steps))
-    next(steps).error = InvalidRequest(CROWDED)
+    next(steps).error = crowded(InvalidRequest)
     next(steps).error = Timeout("the deadline passed")
     with pytest.raises(Timeout):
         next(steps)

@@ -17,6 +17,7 @@ from kvproto.conditional import (
     decode_request,
     encode_result,
 )
+from kvproto.reasons import Reason
 from tests.support.fakes.cluster import EPOCH_HLC, Bench, context_of
 
 PUT = ConditionalRequest(Action.PUT, Condition.ABSENT, b"v")
@@ -48,10 +49,10 @@ def answer(bench, node, operation, verdict, version=0, context=b""):
     bench.engine._check()
 
 
-def refuse(bench, operation, code, message="refused"):
+def refuse(bench, operation, code, message="refused", reason=Reason.OTHER):
     connection = operation.connection
     del connection.unanswered[operation.id]
-    bench.engine.on_refusal(connection, operation, Refusal(code, message), bench.now)
+    bench.engine.on_refusal(connection, operation, Refusal(code, message, reason=reason), bench.now)
     bench.advance(0.1)
 
 
@@ -178,7 +179,7 @@ def test_malformed_result_of_a_write_is_uncertain(bench):
 def test_old_node_causes_an_error_that_says_to_upgrade(bench):
     operation = start(bench)
     send(operation)
-    refuse(bench, operation, Code.INVALID_REQUEST, "flags 128 are not known here")
+    refuse(bench, operation, Code.INVALID_REQUEST, reason=Reason.UNSUPPORTED_FLAGS)
     bench.advance(6.0)
     assert isinstance(operation.error, Unavailable)
     assert "conditional calls: upgrade all nodes" in str(operation.error)

@@ -8,7 +8,7 @@ from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient.errors import Unavailable, Uncertain
-from kvproto.counter_writers import WRITER_ID
+from kvproto.reasons import Reason
 from tests.support.fakes.cluster import Bench
 
 
@@ -164,7 +164,7 @@ def test_increment_whose_writer_id_has_ended_is_sent_once_more_under_a_longer_on
     def refuse() -> bytes:
         carrier = leaving(bench)
         del bench.connections[0].unanswered[carrier.id]
-        refusal = Refusal(Code.INVALID_REQUEST, f"the id {WRITER_ID} has expired")
+        refusal = Refusal(Code.INVALID_REQUEST, "refused", reason=Reason.WRITER_EXPIRED)
         bench.engine.on_refusal(bench.connections[0], carrier, refusal, bench.now)
         assert carrier.value == b"5"
         return carrier.write_id

@@ -9,6 +9,7 @@ from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey, member_id
 from kvnode.redis.typed.sweeps import check, sweep
 from kvnode.runtime.clients.requests import Read, Write
+from kvproto.reasons import Reason
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.clients.resp import Error
 from tests.unit.redis.typed.builders import run_job, stored_header, stored_members
@@ -67,6 +68,7 @@ async def test_other_clients_get_a_wrong_type_error_and_cannot_reach_members(sit
     failure = await site.execute(Read("default", b"k"))
     assert failure.code is ErrorCode.INVALID_REQUEST
     assert failure.message.startswith("wrong type: the key holds a set")
+    assert failure.reason is Reason.WRONG_TYPE
     failure = await site.execute(Write("default", MEMBER_MARK + b"sx", Put(b"x"), b"k"))
     assert "reserved" in failure.message
 

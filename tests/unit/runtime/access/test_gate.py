@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("methods")
 async def refused(work: object) -> tuple[Code, str]:
     with pytest.raises(StreamEnded) as caught:
         await work  # type: ignore[misc]
-    return caught.value.status
+    return caught.value.status[:2]
 
 
 async def test_caller_is_identified_by_its_certificate(authority):

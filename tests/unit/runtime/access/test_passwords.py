@@ -55,7 +55,7 @@ class Desk:
         try:
             return (await self.passwords.check(name, password, host)).name
         except StreamEnded as refused:
-            code, why = refused.status
+            code, why, _ = refused.status
             return why if code is Code.UNAUTHENTICATED else code.name
 
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.constants import NOT_RESPONDING
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.rights import Right, Role, User
@@ -18,6 +17,7 @@ from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal
 from kvnode.runtime.clients import executor
 from kvnode.runtime.clients.requests import Caller, Read, ScanRequest, Write, WriteResult
 from kvproto.expiry import NEVER
+from kvproto.reasons import Reason
 from tests.support.fakes.executor_host import ME, STORED, ScriptedHost
 from tests.support.headers import hlc_of_ms
 from tests.unit.core.builders import WALL_MS
@@ -93,7 +93,9 @@ def test_write_that_meets_a_newer_version_is_repeated_once_above_it() -> None:
     assert host.open_sessions == 0
 
 
-GIVEN_UP = Failure(0, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, f"it is {NOT_RESPONDING}", 0, ())
+GIVEN_UP = Failure(
+    0, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, "given up", 0, (), Reason.NOT_RESPONDING
+)
 
 
 @pytest.mark.parametrize("operation", [Put(b"v"), Delete(), Increment(b"1")])

@@ -9,12 +9,12 @@ import pytest
 
 from kvnode.core.messages.events import ClientWrite, ErrorCode, Failure, Outcome, PutResult, Result
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.versions.types.counter import WRITER_HAS_ENDED
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.clients.increments import IncrementCombiner
 from kvnode.runtime.clients.requests import Caller
 from kvproto import kv_pb2
+from kvproto.reasons import Reason
 from tests.unit.core.builders import WALL_MS, put, topology
 from tests.unit.runtime.builders import Site
 
@@ -118,5 +118,7 @@ def test_increment_of_an_ended_writer_is_sent_again_only_if_it_was_not_applied(
 ) -> None:
     core = FakeCore()
     core.add(5)
-    core.answer(Failure(1, ErrorCode.INVALID_REQUEST, outcome, WRITER_HAS_ENDED, 0, ()))
+    core.answer(
+        Failure(1, ErrorCode.INVALID_REQUEST, outcome, "refused", 0, (), Reason.WRITER_EXPIRED)
+    )
     assert core.totals() == [[b"5"]] * sent

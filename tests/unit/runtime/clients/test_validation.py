@@ -29,6 +29,7 @@ from kvnode.runtime.clients.request_codec import (
 from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvproto import kv_pb2, parts, peer_pb2, uploads
+from kvproto.reasons import Reason
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     KEY,
@@ -215,7 +216,7 @@ def test_context_from_a_dropped_keyspace_is_treated_as_empty() -> None:
     other = sign_context(CLUSTER_KEY, cart(made, b"other"), context("a3"))
     for forged in (other, sign_context(b"x" * 32, cart(made), context("a3"))):
         _, (failure,) = decode_gets(validator(again), gets(context=[forged]), ["carts"])
-        assert failure.message == "context was not given out by this cluster for this key"
+        assert failure.reason is Reason.FOREIGN_CONTEXT
     _, (failure,) = decode_gets(validator(dropped), gets(context=[sealed]), ["carts"])
     assert failure.code is ErrorCode.UNKNOWN_KEYSPACE
 
@@ -240,7 +241,7 @@ def test_a_context_of_another_key_or_cluster_is_refused() -> None:
     other = sign_context(CLUSTER_KEY, encode_key("default", b"other"), context("a3"))
     for sealed in (foreign, other):
         _, (failure,) = decode_gets(validator(), gets(context=[sealed]), [])
-        assert failure.message == "context was not given out by this cluster for this key"
+        assert failure.reason is Reason.FOREIGN_CONTEXT
 
 
 @pytest.mark.parametrize(

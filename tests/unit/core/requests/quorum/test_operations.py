@@ -19,13 +19,13 @@ from kvnode.core.messages.events import (
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.operations import INTERNAL_MARK, Operations
-from kvnode.core.requests.quorum.replies import UNREACHED
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.changes import FlushKeyspaces, changed
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.topology import ReplicationSettings, TransferStage
 from kvnode.core.ring.types import VACANT
 from kvnode.core.versions.hlc import HybridClock
+from kvproto.replica_answers import UNREACHED
 from tests.unit.core.builders import (
     KEY,
     NOW,

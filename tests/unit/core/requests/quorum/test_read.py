@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvnode.core.constants import CONTEXT_ENTRIES_MAX, NOT_RESPONDING, SIBLINGS_MAX, SILENT_MS
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX, SILENT_MS
 from kvnode.core.messages.events import (
     ErrorCode,
     Failure,
@@ -32,6 +32,7 @@ from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
 from kvnode.core.versions.resolve import Confidence, Decision
+from kvproto.reasons import Reason
 from tests.unit.core.builders import (
     KEY,
     NEWEST,
@@ -1057,7 +1058,7 @@ def test_read_that_depends_only_on_suspect_replicas_fails_early() -> None:
     (failure,) = read.fx.failures
     assert failure.code is ErrorCode.UNAVAILABLE
     assert "read quorum not met: 1 of 2 required replicas responded" in failure.message
-    assert NOT_RESPONDING in failure.message
+    assert failure.reason is Reason.NOT_RESPONDING
 
 
 def test_no_wakeup_is_scheduled_in_the_past_after_suspect_replicas_reply() -> None:

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.requests.quorum.read import ReadOp
-from kvnode.core.requests.quorum.replies import UNREACHED, ReadReplies
+from kvnode.core.requests.quorum.replies import ReadReplies
+from kvproto.replica_answers import UNREACHED
 from tests.unit.core.builders import KEY, get
 
 

@@ -10,9 +10,10 @@ import itertools
 import pytest
 
 from kvnode.core.messages.events import NodeNumber, ReplicaReadReply, Status
-from kvnode.core.requests.quorum.replies import KEEPS_NOTHING, ReadReplies
+from kvnode.core.requests.quorum.replies import ReadReplies
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode, metadata_of
+from kvproto.replica_answers import KEEPS_NOTHING
 from tests.unit.core.builders import KEY, context, names, record, version
 
 OWNERS = (1, 2, 3)

@@ -26,7 +26,8 @@ from kvnode.core.messages.events import (
 from kvnode.core.replica.hints import decode_hint, hint_key
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.versions.record import Encoded, decode, encode
-from kvproto.mergeable import MERGE_FIRST, mergeable_id
+from kvproto.mergeable import mergeable_id
+from kvproto.reasons import Reason
 from tests.support.core.coordinator import ME, CoordinatorRig, ring
 from tests.unit.core.builders import (
     SECOND_US,
@@ -393,7 +394,7 @@ def test_updates_fill_only_a_share_of_the_siblings_so_that_all_coordinators_can_
         accepted += not rig.answers
     assert accepted * (len(rig.owners) + 1) == SIBLINGS_MAX
     assert rig.failure().outcome is Outcome.NOT_APPLIED
-    assert MERGE_FIRST in rig.failure().message
+    assert rig.failure().reason is Reason.TOO_MANY_SIBLINGS
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology, TransferStage
+from kvproto.reasons import Reason
 from tests.support.core.topologies import born
 
 pytestmark = pytest.mark.slow
@@ -177,9 +178,9 @@ def test_replication_change_and_rebalancing_exclude_each_other() -> None:
     growing = changed(born(), [AddNode("n6", "a:6")], b"")
     with pytest.raises(InvalidChange, match="during rebalancing"):
         changed(born(), [AddNode("n6", "a:6"), AlterKeyspace("default", {"n": 5})], b"")
-    # Released versions of kvclient.testing retry a change when they see "that is done".
-    with pytest.raises(InvalidChange, match="during rebalancing: wait until that is done"):
+    with pytest.raises(InvalidChange) as refused:
         alter(growing, n=5)
+    assert refused.value.reason is Reason.CHANGE_IN_PROGRESS
 
 
 def test_other_settings_and_keyspaces_can_change_during_a_replication_change() -> None:

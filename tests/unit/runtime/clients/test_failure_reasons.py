@@ -1,0 +1,29 @@
+"""The reason of a failure reaches peers and clients, with or without its field on the wire."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvclient._transport.codec import refusal_of
+from kvnode.core.messages.events import ErrorCode, Failure, Outcome
+from kvnode.runtime.clients.request_codec import decode_failure, encode_failure
+from kvproto.reasons import Reason
+from tests.unit.runtime.clients.builders import JUDGE
+
+
+def encoded(text, reason):
+    failure = Failure(1, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, text, 0, (), reason)
+    return encode_failure(failure, JUDGE)
+
+
+@pytest.mark.parametrize("reason", Reason)
+def test_a_misleading_message_does_not_change_the_reason(reason):
+    message = encoded("the key 'not responding' was refused", reason)
+    assert decode_failure(message, JUDGE).reason is refusal_of(message).reason is reason
+
+
+@pytest.mark.parametrize("reason", [Reason.WRONG_CLOCK, Reason.NOT_RESPONDING, Reason.OTHER])
+def test_a_reason_survives_a_released_node_that_drops_the_field(reason):
+    message = encoded("new words", reason)
+    message.ClearField("reason")
+    assert decode_failure(message, JUDGE).reason is refusal_of(message).reason is reason
