@@ -33,6 +33,7 @@ from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, Respond
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
+from kvproto.released_texts import Carrier, decode_reason, encode_message
 
 CALL_TIMEOUT_S = 30.0
 """How long a caller waits for a home that stays connected. The procedure is not interrupted."""
@@ -283,7 +284,8 @@ def _error_in(response: HomeResponse) -> CommandError:
     if response.code == "WRONGTYPE":
         return WrongType()
     cause = next((each for each in ErrorCode if each == response.cause), None)
-    return CommandError(response.message, response.code, cause)
+    reason = decode_reason(Carrier.COMMAND, response.message, response.reason)
+    return CommandError(response.message, response.code, cause, reason)
 
 
 # ---- at the home ---------------------------------------------------------------------------
@@ -386,7 +388,11 @@ def _require_generation(host: Host, keyspace: str, generation: int) -> None:
 def _error_response(error: CommandError, *, declined: bool = False) -> bytes:
     message = str(error).removeprefix(f"{error.code} ")
     return HomeResponse(
-        code=error.code, message=message, cause=error.cause or 0, declined=declined
+        code=error.code,
+        message=encode_message(Carrier.COMMAND, message, error.reason),
+        reason=error.reason.value,
+        cause=error.cause or 0,
+        declined=declined,
     ).SerializeToString()
 
 

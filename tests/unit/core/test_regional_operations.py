@@ -19,6 +19,7 @@ from kvnode.core.tasks.failures import JobName
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
 from kvproto.conditional import Action, Condition, Verdict
+from kvproto.reasons import Reason
 from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import attempt, call, result_of, stats
 from tests.support.core.feed import Consumer, key, values
@@ -177,7 +178,9 @@ def test_a_scan_at_each_needs_every_region_and_finds_its_local_writes():
     cluster.put(KEY, b"v", scope=Scope("ap"))
     assert scanned(cluster, Scope("eu", Consistency.GLOBAL)) == set()
     scan_page(cluster, keys_of(keyspace), keyspace=keyspace, scope=each)
-    assert "0 of 1 required replicas are reachable in region ap" in cluster.pages.pop().message
+    failure = cluster.pages.pop()
+    assert "0 of 1 required replicas are reachable in region ap" in failure.message
+    assert failure.reason is Reason.TOO_FEW_IN_REGION
     cluster.heal()
     assert scanned(cluster, each) == {KEY}
 

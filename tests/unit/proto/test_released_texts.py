@@ -48,7 +48,7 @@ def test_a_released_text_is_recognized_and_passed_on_unchanged(carrier, reason, 
     assert encode_message(carrier, text, reason) == text
 
 
-@pytest.mark.parametrize(("carrier", "reason"), [row[:2] for row in COMPARED])
+@pytest.mark.parametrize(("carrier", "reason"), [*dict.fromkeys(row[:2] for row in COMPARED)])
 def test_a_reworded_message_is_recognized_without_its_reason(carrier, reason):
     assert decode_reason(carrier, encode_message(carrier, "new {words}", reason)) is reason
 

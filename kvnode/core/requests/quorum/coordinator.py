@@ -65,6 +65,7 @@ from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
 from kvproto.formatting import listed
 from kvproto.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
+from kvproto.reasons import Reason
 from kvproto.stragglers import CONCLUSIVE
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
@@ -694,6 +695,8 @@ class Coordinator:
                 names = listed([f"region {name}" for name in absent])
                 text = f"{failure.message}; replicas in {names} did not respond"
                 failure = failure._replace(message=text)
+                if failure.reason is Reason.TOO_FEW_REPLICAS:
+                    failure = failure._replace(reason=Reason.TOO_FEW_IN_REGION)
         if op.then is None:
             ops.answer(op.origin, failure)
         else:

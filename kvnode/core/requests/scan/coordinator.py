@@ -93,6 +93,8 @@ from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
+from kvproto.reasons import Reason
+from kvproto.replica_answers import PENDING, UNREACHED
 
 _PERMANENT_ERRORS = (ErrorCode.UNKNOWN_KEYSPACE,)
 """Errors that are reported even if the page has partial results, because the next page would only
@@ -218,7 +220,7 @@ class ScanCoordinator:
         for page, part in list(self._parts.values()):
             for node in part.requests:
                 if part.is_awaiting(node) and not self._is_linked(node):
-                    part.failed[node] = "unreached"
+                    part.failed[node] = UNREACHED
             self._advance_part(page, part)
 
     def follow(self) -> None:
@@ -688,18 +690,21 @@ class ScanCoordinator:
             failure = self._failed(request, ErrorCode.OVERLOADED, text)
             return failure._replace(retry_after_ms=OVERLOADED_RETRY_MS)
         if self._coordinator.clock_is_off:
-            return self._failed(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF)
+            return self._failed(
+                request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF, reason=Reason.WRONG_CLOCK
+            )
         return None
 
     def _quorum_failure(self, request: ClientList, part: PagePart, quorum: Quorum) -> Failure:
         reachable = list(filter(self._is_linked, part.owners))
-        outcomes = dict.fromkeys(reachable, "pending")
+        outcomes = dict.fromkeys(reachable, PENDING)
         outcomes |= dict.fromkeys(part.responses, "listed") | part.failed
-        replies = [ReplyReport(each, outcomes.get(each, "unreached"), 0) for each in part.owners]
+        replies = [ReplyReport(each, outcomes.get(each, UNREACHED), 0) for each in part.owners]
         # The scan fails as soon as r is out of reach, so the remaining replicas may not be asked.
         reachable = [node for node in reachable if node in quorum.nodes]
+        reason = Reason.OTHER
         if len(reachable) < quorum.needed:
-            count, state = len(reachable), "are reachable"
+            count, state, reason = len(reachable), "are reachable", Reason.TOO_FEW_REPLICAS
         else:
             count, state = sum(each not in part.failed for each in reachable), "can respond"
         text = f"read quorum not met: {count} of {quorum.needed} required replicas {state}"
@@ -708,12 +713,19 @@ class ScanCoordinator:
             and len(names := {*map(self._replica.topology.region_of.get, quorum.nodes)}) == 1
         ):
             text += f" in region {names.pop()}"
+            if reason is Reason.TOO_FEW_REPLICAS:
+                reason = Reason.TOO_FEW_IN_REGION
         if _OLD in part.failed.values():
             text += "; the others run an older version and must be upgraded first"
         text = self._coordinator.naming_down(text, filterfalse(self._is_linked, part.owners))
-        return self._failed(request, ErrorCode.UNAVAILABLE, text, replies)
+        return self._failed(request, ErrorCode.UNAVAILABLE, text, replies, reason)
 
     def _failed(
-        self, request: ClientList, code: ErrorCode, text: str, replies: Iterable[ReplyReport] = ()
+        self,
+        request: ClientList,
+        code: ErrorCode,
+        text: str,
+        replies: Iterable[ReplyReport] = (),
+        reason: Reason = Reason.OTHER,
     ) -> Failure:
-        return Failure(request.id, code, Outcome.NONE, text, 0, tuple(replies))
+        return Failure(request.id, code, Outcome.NONE, text, 0, tuple(replies), reason)

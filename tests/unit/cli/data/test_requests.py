@@ -179,8 +179,11 @@ def test_get_of_a_missing_key_points_out_a_collection_with_that_name(run, fake, 
 
 def test_explain_names_no_winner_in_a_siblings_keyspace(run: Run, fake: FakeClient) -> None:
     held = record(version("a1", b"a"), version("b1", b"b"))
-    rule = decide(held, owners=(1,), unanswered=0, now_ms=0, resolve=Resolve.SIBLINGS).rule
-    explain = kvclient.Explain(rule, (), ())
-    fake.record = kvclient.Record(b"a", b"", STAMP, siblings(b"a", b"b"), explain=explain)
+    decision = decide(held, owners=(1,), unanswered=0, now_ms=0, resolve=Resolve.SIBLINGS)
+    explain = kvclient.Explain(decision.rule, (), ())
+    confidence = kvclient.Confidence[decision.confidence.name]
+    fake.record = kvclient.Record(
+        b"a", b"", STAMP, siblings(b"a", b"b"), confidence=confidence, explain=explain
+    )
     rows = run("get", "k", *SEEDS, "--explain")[1].splitlines()[-2:]
     assert [row.split("\t")[3] for row in rows] == ["awaits merge"] * 2

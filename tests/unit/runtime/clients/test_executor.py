@@ -118,8 +118,11 @@ READ_GIVEN_UP = GIVEN_UP._replace(code=ErrorCode.UNAVAILABLE, outcome=Outcome.NO
 @pytest.mark.parametrize(
     ("last", "message"),
     [
-        (READ_GIVEN_UP._replace(message="n2 is down"), "n2 is down"),
-        (READ_GIVEN_UP._replace(code=ErrorCode.TIMEOUT, message="too late"), GIVEN_UP.message),
+        (READ_GIVEN_UP._replace(message="n2 is down", reason=Reason.OTHER), "n2 is down"),
+        (
+            READ_GIVEN_UP._replace(code=ErrorCode.TIMEOUT, message="too late", reason=Reason.OTHER),
+            GIVEN_UP.message,
+        ),
     ],
     ids=["down", "deadline"],
 )

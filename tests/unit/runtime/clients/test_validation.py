@@ -127,7 +127,8 @@ def test_invalid_get_fails_without_affecting_the_others(columns: dict[str, Any],
         both[name][1] = default[name]
     found, failures = decode_gets(validator(), gets(2, **both), ["default"])
     assert [one.id for one in found] == [2]
-    assert failures == [Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NONE, text, 0, ())]
+    reason = Reason.UNSUPPORTED_FLAGS if text.startswith("flags") else Reason.OTHER
+    assert failures == [Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NONE, text, 0, (), reason)]
 
 
 def test_entry_key_becomes_the_sort_part_of_the_storage_key() -> None:
