@@ -23,6 +23,7 @@ from google.protobuf.message import DecodeError
 from kvnode.core.base.moment import PRESENT, Moment
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages.events import ErrorCode
+from kvnode.core.requests.node_order import best_first
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import on_behalf_of, region_quorums
 from kvnode.core.ring.scopes import node_scope
@@ -241,16 +242,24 @@ def _require_support(host: Host) -> None:
 
 def _healthy_first(host: Host, replicas: tuple[int, ...]) -> list[int]:
     """Return the healthy replicas. Suspicion is often brief, so suspects are the last resort."""
-    coordinator = host.node.coordinator
-    healthy = [node for node in coordinator.slow_last(replicas) if coordinator.can_coordinate(node)]
-    # A node without disk space closes its connections at the first write that it cannot refuse.
-    healthy.sort(key=host.node.replica.space.is_scarce)
+    coordinator, topology = host.node.coordinator, host.node.topology
+    healthy = [*filter(coordinator.can_coordinate, replicas)]
+    if not healthy:
+        return [node for node in replicas if node in coordinator.reachable]
+    failing = []
     if len(healthy) < len(replicas):
         # A home needs its own region's majority, so the rest of a failing region comes last.
-        regions = region_quorums(host.node.topology, replicas).values()
-        lacking = [x for each in regions if each.count(healthy) < each.needed for x in each.nodes]
-        healthy.sort(key=lacking.__contains__)
-    return healthy or [node for node in replicas if node in coordinator.reachable]
+        regions = region_quorums(topology, replicas).values()
+        failing = [x for each in regions if each.count(healthy) < each.needed for x in each.nodes]
+    # A node without disk space closes its connections at the first write that it cannot refuse.
+    scarce = [*filter(host.node.replica.space.is_scarce, healthy)]
+    return best_first(
+        topology,
+        healthy,
+        in_failing_region=failing,
+        short_of_space=scarce,
+        slow=coordinator.slow_peers,
+    )
 
 
 def _name_of(host: Host, node: int) -> str:

@@ -257,8 +257,7 @@ def test_a_global_feed_continues_only_while_a_majority_remains():
 )
 def test_latches_are_taken_at_the_keyspace_level(level, nodes):
     topology = regional_topology(consistency=Consistency(level))
-    healthy = dict.fromkeys(range(1, 7), False)
-    chosen = choose_quorum(topology, topology.keyspaces[0], 0, 5, healthy, ())
+    chosen = choose_quorum(topology, topology.keyspaces[0], 0, 5, reachable=range(1, 7))
     assert (set(chosen.nodes), chosen.lacks_majority) == (nodes, False)
 
 

@@ -8,9 +8,10 @@ replicas in the node's region count, so commands are isolated within each region
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator
 from typing import NamedTuple
 
+from kvnode.core.requests.node_order import best_first
 from kvnode.core.ring.quorums import Quorum, Scope, quorums
 from kvnode.core.ring.scopes import node_scope
 from kvnode.core.ring.topology import Keyspace, Topology
@@ -29,8 +30,11 @@ def choose_quorum(
     keyspace: Keyspace,
     partition: int,
     own: int,
-    doubts: Mapping[int, int],
-    in_use: Container[int],
+    reachable: Container[int],
+    *,
+    suspects: Container[int] = (),
+    slow: Container[int] = (),
+    in_use: Container[int] = (),
 ) -> LatchQuorum:
     """Return a majority of a partition's replicas, or else all that are reachable.
 
@@ -39,25 +43,19 @@ def choose_quorum(
         keyspace: The keyspace of the keys.
         partition: The partition of the keys.
         own: This node. It is the only choice if no replica is reachable.
-        doubts: For each reachable node, 0 if it is healthy, 1 if slow, and 2 if suspected.
+        reachable: This node, and the peers to which it has a link.
+        suspects: The peers that the failure detector suspects.
+        slow: The peers whose heartbeats keep being late.
         in_use: The nodes at which the command has a place in the queue, which it prefers to keep.
     """
     chosen: dict[int, None] = {}
     lacks_majority = False
     for owners, needed in _majorities(topology, keyspace, partition, own):
         # Preferring low numbers lets the keys of one command, and competing nodes, meet early.
-        reachable = sorted(
-            (node for node in owners if node in doubts),
-            key=lambda node: (
-                doubts[node],
-                node not in in_use,
-                node != own,
-                topology.is_remote(own, node),
-                node,
-            ),
-        )
-        chosen |= dict.fromkeys(reachable[:needed])
-        lacks_majority |= len(reachable) < needed
+        nodes = sorted(node for node in owners if node in reachable)
+        nodes = best_first(topology, nodes, suspects=suspects, slow=slow, in_use=in_use, near=own)
+        chosen |= dict.fromkeys(nodes[:needed])
+        lacks_majority |= len(nodes) < needed
     return LatchQuorum(tuple(chosen) or (own,), lacks_majority)
 
 

@@ -83,7 +83,7 @@ class Latches:
         """The number of holds that were granted by fewer than a majority of some key's replicas."""
         self._number, self._current_topology, self._levels = number, topology, levels
         self._grantors: dict[int, Grantor] = {number: self.table}
-        self._is_suspect = {number: False}
+        self._suspects: set[int] = set()
         self._slow_peers: frozenset[int] = frozenset()
         self._unanswered: dict[int, tuple[Hold, LatchRequest]] = {}
         self._quorums: dict[tuple[str, int], LatchQuorum] = {}
@@ -134,7 +134,11 @@ class Latches:
 
     def on_peer_reachable(self, node: int, link: Grantor, *, is_suspect: bool) -> None:
         """Handle a peer that has come up, has become suspect, or is no longer suspect."""
-        self._grantors[node], self._is_suspect[node] = link, is_suspect
+        self._grantors[node] = link
+        if is_suspect:
+            self._suspects.add(node)
+        else:
+            self._suspects.discard(node)
         self.refresh()
 
     def on_slow_peers(self, peers: frozenset[int]) -> None:
@@ -146,7 +150,7 @@ class Latches:
     def on_peer_down(self, node: int) -> None:
         """Replace the latches at a peer, which may have dropped them."""
         self._grantors.pop(node, None)
-        self._is_suspect.pop(node, None)
+        self._suspects.discard(node)
         self.refresh()
 
     def refresh(self) -> None:
@@ -256,14 +260,21 @@ class Latches:
         keyspace = topology.keyspace(name) or topology.keyspace(DEFAULT_KEYSPACE)
         if keyspace is None or not (keyspace.isolate_commands and self._is_supported):
             return LatchQuorum((self._number,))
-        slow = self._slow_peers
-        doubts = {node: 2 if x else int(node in slow) for node, x in self._is_suspect.items()}
-        return choose_quorum(topology, keyspace, partition, self._number, doubts, in_use)
+        return choose_quorum(
+            topology,
+            keyspace,
+            partition,
+            self._number,
+            self._grantors,
+            suspects=self._suspects,
+            slow=self._slow_peers,
+            in_use=in_use,
+        )
 
     def _everywhere(self, name: str, partition: int) -> LatchQuorum:
         """Return the healthy replicas of all regions, or without isolation all healthy nodes."""
         topology, keyspace = self._topology, self._topology.keyspace(name)
-        nodes = [node for node, is_suspect in self._is_suspect.items() if not is_suspect]
+        nodes = [node for node in self._grantors if node not in self._suspects]
         if keyspace is None or not self._is_supported:
             return LatchQuorum((self._number,))
         if keyspace.isolate_commands:

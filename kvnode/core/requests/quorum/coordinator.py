@@ -177,9 +177,10 @@ class Coordinator:
         """Return whether a node is this one, or is reachable and not suspected."""
         return self._ops.is_healthy(node)
 
-    def slow_last(self, nodes: Iterable[NodeNumber]) -> list[NodeNumber]:
-        """Return the candidates for a role in their order, but with the slow peers at the end."""
-        return self._ops.slow_last(nodes)
+    @property
+    def slow_peers(self) -> frozenset[NodeNumber]:
+        """The peers whose heartbeats have been late for many seconds."""
+        return self._ops.slow_peers
 
     def on_slow_peers(self, peers: frozenset[NodeNumber]) -> None:
         """Record the peers whose heartbeats keep being late. Call this about once a second."""

@@ -73,6 +73,7 @@ from kvnode.core.messages.scans import (
 )
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.latches.requester import Latches
+from kvnode.core.requests.node_order import best_first
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.requests.quorum.internal_requests import INTERNAL
 from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
@@ -402,9 +403,9 @@ class ScanCoordinator:
         # asks r replicas at once, to save a round trip.
         wanted = r if part.responses or page.is_small else int(quorum is part.quorums[0])
         missing = wanted - responded - sum(node not in suspects for node in waits)
-        own, is_remote = self._replica.number, self._replica.topology.is_remote
-        slow = self._coordinator.stragglers
-        fresh.sort(key=lambda x: (x in suspects, x != own, is_remote(own, x), x in slow))
+        topology, own = self._replica.topology, self._replica.number
+        stragglers = self._coordinator.stragglers
+        fresh = best_first(topology, fresh, suspects=suspects, near=own, stragglers=stragglers)
         for node in fresh[: max(0, missing)]:
             self._request_slice(page, part, node)
         return True

@@ -40,7 +40,7 @@ class Cluster:
             can_coordinate=lambda n: n not in self.unhealthy,
             is_healthy=lambda n: n not in self.unhealthy,
             reachable=(),
-            slow_last=lambda nodes: sorted(nodes, key=self.slow.__contains__),
+            slow_peers=self.slow,
         )
         node = SimpleNamespace(
             number=number, topology=ring, coordinator=coordinator, peer_levels=PeerLevels(number),
