@@ -13,7 +13,9 @@ from kvnode.core.membership.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.membership.paxos.recovery import RECOVERY
 from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.settings import Limits
-from kvnode.runtime.peers.identity import TOPOLOGY, is_identity_key
+from kvnode.runtime.peers.identity import is_identity_key
+from kvnode.runtime.peers.known_peers import is_known_peers_key
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.memory_store import MemoryStore
@@ -47,4 +49,8 @@ def record_loss(store: MemoryEngine) -> None:
 
 def is_kept(key: bytes) -> bool:
     """Return whether a key of Family.META survives a restart."""
-    return key in (VOTER, BALLOT, RECOVERY) or is_identity_key(key)
+    return (
+        key in (VOTER, BALLOT, RECOVERY, TOPOLOGY)
+        or is_identity_key(key)
+        or is_known_peers_key(key)
+    )

@@ -33,6 +33,7 @@ from kvnode.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.lifecycle.store_completeness import this_boot
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.incarnations import place_of
+from kvnode.runtime.peers.known_peers import KnownPeers
 from kvnode.runtime.settings.config import ClusterConfig, initial_topology
 from kvnode.storage.compaction_policy import disk_bytes
 from kvnode.storage.damage import add_damage
@@ -66,6 +67,7 @@ class OpenedStore:
 
     node: Node
     identity: NodeIdentity
+    peers: KnownPeers
     engine: RocksEngine | MemoryStore
 
 
@@ -226,4 +228,4 @@ def _start_node(
     folder.note_begun()
     if may_forget_old(begun.node):
         forget_old(folder.store_path)
-    return OpenedStore(begun.node, begun.identity, engine)
+    return OpenedStore(begun.node, begun.identity, begun.peers, engine)

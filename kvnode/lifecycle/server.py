@@ -26,11 +26,11 @@ from kvnode.core.messages.events import (
 )
 from kvnode.core.messages.feed import ChangesResult
 from kvnode.core.messages.scans import ListResult
-from kvnode.core.node import Node
 from kvnode.lifecycle.cluster_key import ClusterKey
 from kvnode.lifecycle.grpc_server import SERVICES, make_server
 from kvnode.lifecycle.opening import (
     OPENS,
+    OpenedStore,
     clean_up_after_rebuild,
     may_forget_old,
     open_node,
@@ -66,9 +66,9 @@ from kvnode.runtime.listener import Listener
 from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.peers.codec import PeerCodec
-from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.inbound import InboundLinks
 from kvnode.runtime.peers.links import Links
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.service import SERVICE as PEERS
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.peers.transport import StreamTransport
@@ -82,7 +82,6 @@ from kvnode.runtime.turns.coalescing import GapController
 from kvnode.runtime.watchdog import Watchdog
 from kvnode.storage.committer import Committer, Flushes
 from kvnode.storage.data_directory import DataDirectory
-from kvnode.storage.engine import RocksEngine
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.port import Position
 
@@ -108,9 +107,7 @@ class Server:
 
     def __init__(
         self,
-        node: Node,
-        identity: NodeIdentity,
-        engine: RocksEngine | MemoryStore,
+        opened: OpenedStore,
         folder: DataDirectory,
         *,
         config: ClusterConfig,
@@ -119,12 +116,13 @@ class Server:
         overrides: Mapping[str, str],
         site: HttpServer,
     ) -> None:
-        self.node = node
+        self.node = node = opened.node
         self._gate = site.gate
         self._tls = None if site.gate is None else site.gate.certificates.as_client
-        self.identity = identity
-        self._engine = engine
-        self.disk: Flushes = engine
+        self._identity, self._known_peers = opened.identity, opened.peers
+        self._is_listening = False
+        self._engine = opened.engine
+        self.disk: Flushes = opened.engine
         """The object that syncs the write-ahead log. A test may replace it with a slow one before
         `run`.
         """
@@ -180,9 +178,7 @@ class Server:
             report=site.readiness.begin,
         )
         return cls(
-            opened.node,
-            opened.identity,
-            opened.engine,
+            opened,
             folder,
             config=config,
             cluster_key=cluster_key,
@@ -203,7 +199,7 @@ class Server:
             self._watchdog.start()
             self._ticker = Ticker(self._watchdog.beat)
             self._links = Links(
-                self.identity,
+                self.local,
                 codec,
                 self._pump,
                 self._limits,
@@ -247,9 +243,8 @@ class Server:
         self._committer = Committer(
             self.disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
         )
-        self.identity.sync = self._committer.wait
         self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
-        self._exporter = exporter_for(self.identity.id)
+        self._exporter = exporter_for(self._identity.id)
         self._pump = pump = Pump(
             self.node,
             self._engine,
@@ -262,7 +257,7 @@ class Server:
             on_touched=self._on_touched,
             on_evicted=self._on_evicted,
             on_wanted=self._warm_start.note if memory is None else lambda _: None,
-            on_decided=self.identity.on_decided,
+            on_decided=self._on_decided,
             on_restored=self._on_restored,
             on_blocked=self._turn_away,
             gap_us=GapController(waited_seconds, self._limits).gap_us,
@@ -270,12 +265,21 @@ class Server:
             read_wait_s=BRIEF_WAIT_S,
         )
         watch_for_jumps(pump.correct_clock)
+        self.local = LocalMember(
+            self.node,
+            self._identity,
+            self._known_peers,
+            self._engine,
+            pump,
+            sync=self._committer.wait,
+            on_topology=self._follow,
+        )
         self._clients = ClientService(
             self.node,
             self._validator,
             pump,
             self._limits,
-            why_isolated=lambda: self.identity.why_isolated,
+            why_isolated=lambda: self.local.installer.why_isolated,
             request_topology=lambda: self._links.beat(),  # noqa: PLW0108
             check_pause=self._watchdog.check,
             forwarder=Forwarder(
@@ -294,7 +298,7 @@ class Server:
             feeds=self._clients.feeds,
             keyspaces=KeyspaceChanges(
                 self.node,
-                why_isolated=lambda: self.identity.why_isolated,
+                why_isolated=lambda: self.local.installer.why_isolated,
                 request_topology=lambda: self._links.beat(),  # noqa: PLW0108
                 wake=pump.wake,
             ),
@@ -309,7 +313,7 @@ class Server:
         self._clients.streams["Commands"] = self._redis.grpc.serve
         self._orphans = OrphanCollector.of(self.node, self._clients.executor)
         self._inbound = InboundLinks(
-            self.identity,
+            self.local,
             codec,
             pump,
             self._limits,
@@ -322,7 +326,6 @@ class Server:
             on_dialled=lambda node: self._links.on_dialled_by(node),  # noqa: PLW0108
         )
         self._peers = PeerService(self._inbound, pump, tls=self._tls)
-        self.identity.attach(pump)
 
     # ---- delivering the main loop's output to peers and clients --------------------------
 
@@ -348,7 +351,7 @@ class Server:
         diagnosis = Diagnosis(self.node, self._engine, self._pump, self._links)
         cluster = self._cluster = ClusterService(
             self.node,
-            self.identity,
+            self.local,
             self._engine,
             self._validator,
             self.readiness,
@@ -356,7 +359,7 @@ class Server:
             gate=self._gate,
             region_status=self._regions.status,
             ailments=diagnosis.ailments,
-            own_place=own_place(self._config, self.identity.id),
+            own_place=own_place(self._config, self.local.id),
         )
         counts = KeyCounts(self._redis.host).latest
         page = PageService(self.node, self._clients, self._links, cluster, counts, gate=self._gate)
@@ -366,11 +369,11 @@ class Server:
         if self._gate is not None:
             self._gate.follow(self.node, self._catch_up)
         await self._start_listening(server)
-        self.identity.follow = self._follow
+        self._is_listening = True
         self._follow()
         log.info(
             "serving node=%s address=%s incarnation=%016x start=%d",
-            self.identity.id, self._listen, self.identity.incarnation, self.identity.start_number,
+            self.local.id, self._listen, self._identity.incarnation, self._identity.start_number,
         )  # fmt: skip
         self._register_checks()
         self._site.registry.register(diagnosis)
@@ -378,7 +381,7 @@ class Server:
         browser = KeyBrowser(self._redis.host, self._redis.grpc.driver, cluster.conflicts)
         self._site.keys_json = browser.keys_json
         async with asyncio.TaskGroup() as tasks:
-            leaving = end_if_removed(self.identity, self._links, stop)
+            leaving = end_if_removed(self.local, self._links, stop)
             work = (self._orphans.run(), leaving, page.run(self._ticker), self._watch_folder())
             watches = (self._poll(health), diagnosis.run(self._ticker), watch(self._gate))
             chores = [tasks.create_task(each) for each in (*work, *watches)]
@@ -418,6 +421,8 @@ class Server:
 
     def _follow(self) -> None:
         """Connect to the members of the current topology, and send it to peers and clients."""
+        if not self._is_listening:
+            return  # `_serve` calls this as soon as the port is open.
         self._links.follow(self.node.topology)
         self._inbound.broadcast_topology()
         self._clients.announce_topology()
@@ -426,7 +431,7 @@ class Server:
     async def _catch_up(self, epoch: int) -> None:
         """Ask the peers for a newer topology, and wait briefly for `epoch` to arrive."""
         self._links.beat()
-        await self.identity.wait_for(epoch)
+        await self.local.installer.wait_for(epoch)
 
     async def _start_listening(self, server: grpc.aio.Server) -> None:
         """Start accepting clients and peers.
@@ -508,7 +513,7 @@ class Server:
             if (now_up := sum(peer.is_up for peer in peers)) > up:
                 up, deadline = now_up, time.monotonic() + _LINK_WAIT_S
             is_linked = now_up == len(peers) and not self.node.rejoin.missing_links()
-            if is_linked or self.identity.is_outside:
+            if is_linked or self.local.installer.is_outside:
                 break
             await asyncio.sleep(_DRAIN_POLL_S * (1 + (len(peers) - now_up) // 4))
         if self._gate is not None:
@@ -518,13 +523,13 @@ class Server:
             await self._refill(stop)
         self.readiness.why_rejoining = self.node.rejoin.poll()
         self.readiness.open()
-        if why := self.identity.why_isolated:
+        if why := self.local.installer.why_isolated:
             log.warning("not_ready why=%s", why)
 
     async def _await_new_address(self, stop: asyncio.Event) -> None:
         """Wait a while for the cluster to list this node's new address, which clients need."""
         deadline = time.monotonic() + _ADDRESS_WAIT_S
-        while self.identity.addresses.is_unregistered(self.node.topology):
+        while self._identity.addresses.is_unregistered(self.node.topology):
             if stop.is_set() or time.monotonic() >= deadline:
                 return
             self.readiness.begin("the node is registering its new address")
@@ -536,7 +541,7 @@ class Server:
 
         The peers' handshakes have by now brought any change that the node missed while it was down.
         """
-        while self.identity.why_isolated:  # noqa: ASYNC110
+        while self.local.installer.why_isolated:  # noqa: ASYNC110
             await asyncio.sleep(_JOIN_POLL_S)
         log.info("ready peers_up=%d", sum(peer.is_up for peer in self._links.peers.values()))
         for setting in ignored_settings(self._config, self.node.topology):
@@ -547,7 +552,7 @@ class Server:
         while not stop.is_set():
             is_expelled = self.node.number in self.node.topology.expelled
             doing = self.node.rejoin.missing_data()
-            if not doing or (self.identity.why_isolated and not is_expelled):
+            if not doing or (self.local.installer.why_isolated and not is_expelled):
                 return
             self.readiness.begin(doing)
             self.readiness.progress = self.node.rejoin.refilled()
@@ -624,6 +629,9 @@ class Server:
     def _on_alarm(self, text: str) -> None:
         self._alarms += 1
         log.error("alarm %s", text)
+
+    def _on_decided(self, topology: bytes) -> None:
+        self.local.installer.on_decided(topology)
 
     def _on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]]) -> None:
         for key, record in records:

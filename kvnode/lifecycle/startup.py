@@ -45,8 +45,9 @@ from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobFailures
 from kvnode.lifecycle.store_completeness import Marker, judge
 from kvnode.runtime.clock import wall_ms as this_wall_ms
-from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, known_peers, on_loop
-from kvnode.runtime.peers.membership import Later
+from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.known_peers import KnownPeers, known_peers
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
@@ -93,10 +94,11 @@ class StartOptions:
 
 @dataclass(frozen=True, slots=True)
 class StartedNode:
-    """A node whose state has been loaded, with its identity."""
+    """A node whose state has been loaded, with its identity and its known peers."""
 
     node: Node
     identity: NodeIdentity
+    peers: KnownPeers
 
 
 def start_incarnation(
@@ -106,7 +108,6 @@ def start_incarnation(
     *,
     born: Topology,
     wall_ms: Callable[[], int] = this_wall_ms,
-    later: Later = on_loop,
 ) -> StartedNode:
     """Start a new run (incarnation) of a node on a store that was just opened.
 
@@ -117,7 +118,6 @@ def start_incarnation(
         born: The topology from cluster.toml, which a stored topology overrides. It is only
             provisional ("planned") unless the cluster is known to be bootstrapped.
         wall_ms: The wall clock.
-        later: Schedules a callback after a number of seconds.
 
     Raises:
         StorageDamaged: Required state cannot be read.
@@ -137,12 +137,13 @@ def start_incarnation(
         meant=start.meant,
         addresses=_other_addresses(start, stored, topology),
         wall_ms=wall_ms,
-        later=later,
     )
+    peers = KnownPeers(node, identity.id, engine)
+    peers.load()
     identity.start_incarnation()
     mark = judge(engine, marker, topology, boot=start.boot)
     _mark_unproven(node, engine, mark, are_trees_whole=are_trees_whole)
-    return StartedNode(node, identity)
+    return StartedNode(node, identity, peers)
 
 
 def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tuple[Node, bool]:

@@ -12,8 +12,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.links import Links
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.pump import Pump
 
 log = logging.getLogger(__name__)
@@ -64,14 +64,14 @@ async def watch_for_the_end(pump: Pump) -> None:
     await asyncio.shield(pump.failed)
 
 
-async def end_if_removed(identity: NodeIdentity, links: Links, stop: asyncio.Event) -> None:
+async def end_if_removed(local: LocalMember, links: Links, stop: asyncio.Event) -> None:
     """Stop this node after its removal from the cluster, once most peers know of the removal.
 
     Until then it keeps running, so that peers can still get the new topology from it.
     """
-    while not identity.is_removed:
-        await identity.wait_for_change()
-    epoch, deadline = identity.topology.epoch, time.monotonic() + _REMOVED_S
+    while not local.installer.is_removed:
+        await local.installer.wait_for_change()
+    epoch, deadline = local.topology.epoch, time.monotonic() + _REMOVED_S
     log.warning("removed epoch=%d note=this node was removed from the cluster and will stop", epoch)
     while time.monotonic() < deadline:
         peers = links.peers.values()

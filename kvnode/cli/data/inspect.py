@@ -19,7 +19,7 @@ from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.versions.dvvset import Context, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER, CounterState
-from kvnode.runtime.peers.identity import TOPOLOGY
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.data_directory import MEMORY_STATE, read_identity
 from kvnode.storage.engine import open_read_only

@@ -2,7 +2,7 @@
 
 A cursor reads a new member's journal from position 0 of the id 0, and takes any other id for a
 loss. The journal's id is normally the store id. However, a new member can take a store id merely as
-a precaution for Paxos (kvnode.runtime.peers.identity). Its journal then keeps the id 0.
+a precaution for Paxos (kvnode.runtime.peers.topology_installer). Its journal then keeps the id 0.
 
 Only the peers can know that such a member had an earlier store. If that store may have acknowledged
 writes, the journal is therefore served only once all of them have been met.

@@ -1,7 +1,7 @@
 """Feature levels, which let nodes of different releases share a cluster during an upgrade.
 
-Every node announces its level in the handshake (kvnode.runtime.peers.identity). A node supports all
-features up to its level, and uses a feature only if the peers that it affects support it too.
+Every node announces its level in the handshake (kvnode.runtime.peers.handshakes). A node supports
+all features up to its level, and uses a feature only if the peers that it affects support it too.
 
 A feature that older nodes would misunderstand gets a name in `FeatureLevel`, for the level of the
 next release. Levels that have been released never change, because their numbers are sent to peers.

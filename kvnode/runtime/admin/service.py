@@ -24,7 +24,7 @@ from kvnode.runtime.admin.repairs import RepairCalls
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.clock import machine_ms
 from kvnode.runtime.grpc_wire import handlers, parsed
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.pump import Pump, now_us, wall_ms
 from kvnode.runtime.topology_codec import encode_for_clients
 from kvnode.storage.engine import RocksEngine
@@ -40,7 +40,7 @@ class ClusterService:
     def __init__(
         self,
         node: Node,
-        identity: NodeIdentity,
+        local: LocalMember,
         engine: RocksEngine | MemoryStore,
         validator: Validator,
         readiness: Readiness,
@@ -55,22 +55,22 @@ class ClusterService:
         self._region_status = region_status
         self._ailments = ailments
         self._node = node
-        self._identity = identity
+        self._local = local
         self._engine = engine
         self._readiness = readiness
         self.conflicts = Conflicts(node, validator, engine, pump.submit)
-        self._hints = ConvergenceCalls(node, validator, node_id=identity.id)
+        self._hints = ConvergenceCalls(node, validator, node_id=local.id)
         self._repairs = RepairCalls(
             node,
             validator,
             engine,
             self._hints,
-            node_id=identity.id,
+            node_id=local.id,
             wake=pump.wake,
             why_blocked=lambda: pump.why_blocked,
         )
         self._changes = ChangeCalls(
-            node, why_isolated=lambda: identity.why_isolated, wake=pump.wake, gate=gate
+            node, why_isolated=lambda: local.installer.why_isolated, wake=pump.wake, gate=gate
         )
 
     def handler(self) -> grpc.GenericRpcHandler:
@@ -104,14 +104,14 @@ class ClusterService:
         topology = self._node.topology
         member = topology.by_number(self._node.number)
         status = kv_pb2.Status(
-            node=self._identity.id,
+            node=self._local.id,
             cluster=topology.name,
             cluster_id=topology.cluster_id,
             epoch=topology.epoch,
             state=self._state(),
             why=self._readiness.why_not,
             why_not_ready=self._readiness.why_not_ready,
-            incarnation=self._identity.incarnation,
+            incarnation=self._local.identity.incarnation,
             pid=os.getpid(),
             version=kvnode.__version__,
             records=self._node.replica.trees.census.records,
@@ -125,7 +125,7 @@ class ClusterService:
                 for peer in topology.members
                 # A node that is not a cluster member has no peer connections, and would report all
                 # peers as down.
-                if peer.number != self._node.number and not self._identity.is_outside
+                if peer.number != self._node.number and not self._local.installer.is_outside
             ],
             hlc=self._node.time_for_clients(now_us(), wall_ms()),
             address="" if member is None else member.address,
@@ -156,7 +156,7 @@ class ClusterService:
     async def _get_topology(self, data: bytes, context: Context) -> bytes:
         await parsed(kv_pb2.GetTopologyRequest, data, context)
         # An isolated node's topology could send clients to addresses where no node is running.
-        if why := self._identity.why_isolated:
+        if why := self._local.installer.why_isolated:
             await context.abort(grpc.StatusCode.UNAVAILABLE, why)
         return encode_for_clients(self._node.topology).SerializeToString()
 

@@ -127,7 +127,7 @@ class PeerCodec:
         """The bytes of the frames for each other region, which the links in both directions add."""
 
     def encode(self, frame: peer_pb2.PeerFrame, messages: Iterable[PeerMessage]) -> bytes:
-        """Add the messages to a frame from `NodeIdentity.begin_frame`, and serialize it."""
+        """Add the messages to a frame from `FrameHeaders.begin_frame`, and serialize it."""
         by_type: dict[type, list[Any]] = {}
         for message in messages:
             by_type.setdefault(type(message), []).append(message)

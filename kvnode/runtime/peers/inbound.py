@@ -49,9 +49,10 @@ from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.addresses import announced_address
 from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, Pieces, Respond
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
-from kvnode.runtime.peers.identity import NodeIdentity, new_hello
+from kvnode.runtime.peers.handshakes import new_hello
 from kvnode.runtime.peers.latches import IncomingLatches
 from kvnode.runtime.peers.link import BULK, LINK, payload
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.publications import Publication, decode_publications
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvproto import peer_pb2
@@ -96,8 +97,8 @@ class InboundLink:
         self.reader: Reader | None = None
         """The stream's reader, which the transport sets."""
         self._service = service
-        topology = service.identity.topology
-        is_remote = topology.is_remote(service.identity.number, number)
+        topology = service.local.topology
+        is_remote = topology.is_remote(service.local.number, number)
         self._remote_region = topology.region_of[number] if is_remote else ""
         self._limits = service.limits.between_regions() if is_remote else service.limits
         self.outgoing = new_queue(
@@ -168,7 +169,7 @@ class InboundLink:
 
     def _encode(self, messages: Any) -> bytes:
         self.in_flight.end(messages)
-        frame = self._service.identity.begin_frame(with_topology=self.needs_topology)
+        frame = self._service.local.headers.begin_frame(with_topology=self.needs_topology)
         if self.needs_heartbeat:
             frame.heartbeat.wall_ms = self._service.clock.machine_ms()
             frame.heartbeat.agreed_ms.extend(self._service.agreed_times())
@@ -219,7 +220,7 @@ class InboundLinks:
     `open`, passes every further frame to `take_frame`, and finally calls `close`.
 
     Args:
-        identity: This node's id, incarnation and topology.
+        local: This node as a member of its cluster.
         codec: Encodes and decodes frames.
         pump: Receives the requests, and provides the clock.
         limits: The node's limits.
@@ -235,7 +236,7 @@ class InboundLinks:
 
     def __init__(
         self,
-        identity: NodeIdentity,
+        local: LocalMember,
         codec: PeerCodec,
         pump: Pump,
         limits: Limits,
@@ -248,7 +249,7 @@ class InboundLinks:
         on_heartbeat: Callable[[NodeNumber, peer_pb2.Heartbeat], None] = lambda _, __: None,
         on_dialled: Callable[[NodeNumber], None] = lambda _: None,
     ) -> None:
-        self.identity = identity
+        self.local = local
         self.codec = codec
         self.limits = limits
         self.clock = pump.clock
@@ -291,7 +292,7 @@ class InboundLinks:
         its next handshake.
         """
         for accepted in list(self._streams.values()):
-            if self.identity.outdated_since_handshake(accepted.number):
+            if self.local.versions.outdated_since_handshake(accepted.number):
                 accepted.end()
                 continue
             accepted.needs_topology = True
@@ -328,7 +329,7 @@ class InboundLinks:
         assert handshake.member is not None
         number, incarnation = handshake.member.number, handshake.frame.hello.incarnation
         self.require_room()
-        if why := self.identity.outdated_since_handshake(number):
+        if why := self.local.versions.outdated_since_handshake(number):
             raise StreamEnded(Code.FAILED_PRECONDITION, why)
         accepted = InboundLink(number, incarnation, self, new_queue, is_bulk=kind == BULK)
         for earlier in self._of(number):
@@ -359,16 +360,16 @@ class InboundLinks:
             StreamEnded: The peer belongs to another cluster, or has another node's certificate.
         """
         frame = parse_hello(data)
-        topology = self.identity.topology
+        topology = self.local.topology
         if frame.cluster != topology.cluster_id:
             text = "this node belongs to another cluster"
             raise StreamEnded(Code.PERMISSION_DENIED, text, Reason.OTHER_CLUSTER)
         _require_own(frame.hello.node)
         handshake = Handshake(frame, topology.member(frame.hello.node))
-        if (receiver := self.identity.receiver_of(frame.hello)) != self.identity.id:
-            why = incarnations.wrong_node(receiver, self.identity.id)
+        if (receiver := self.local.handshaker.receiver_of(frame.hello)) != self.local.id:
+            why = incarnations.wrong_node(receiver, self.local.id)
             handshake.refusal = incarnations.ClaimRefusal(why, is_final=False)
-        elif frame.hello.node == self.identity.id:
+        elif frame.hello.node == self.local.id:
             why = f"{receiver} is this node's own id, and this node is running"
             handshake.refusal = incarnations.ClaimRefusal(why, is_final=False)
         elif handshake.member is not None:
@@ -392,60 +393,62 @@ class InboundLinks:
                 alive=alive, address=probe.member.address, beside=beside
             )
         if handshake.refusal is None:
-            self.identity.take(frame)
-            handshake.member = self.identity.topology.member(frame.hello.node)
+            self.local.headers.take(frame)
+            handshake.member = self.local.topology.member(frame.hello.node)
             handshake.refusal = self._check(handshake.member, frame)
         # Attach the topology if the sender's is older, so that a new node learns that the cluster
         # is running.
-        reply = self.identity.begin_frame(with_topology=self.identity.needs_topology(frame))
+        reply = self.local.headers.begin_frame(
+            with_topology=self.local.handshaker.needs_topology(frame)
+        )
         if (refusal := handshake.refusal) is not None:
             hello = new_hello(
-                node=self.identity.id, refused=True, reason=refusal.why, final=refusal.is_final
+                node=self.local.id, refused=True, reason=refusal.why, final=refusal.is_final
             )
             reply.hello.CopyFrom(hello)
         else:
-            reply.hello.CopyFrom(self.identity.hello(frame.hello.node))
+            reply.hello.CopyFrom(self.local.handshaker.hello(frame.hello.node))
             reply.hello.agreed_ms.extend(self.agreed_times())
-            self.identity.on_hello(frame.hello, is_answer=False)
-            self.identity.on_linked(frame)
+            self.local.handshaker.on_hello(frame.hello, is_answer=False)
+            self.local.handshaker.on_linked(frame)
         return reply.SerializeToString()
 
     def agreed_times(self) -> tuple[int, ...]:
         """Return the times on which this node has seen a majority of the clocks agree."""
-        return self.identity.skews.agreed_times(self.clock.now_us())
+        return self.local.node.skews.agreed_times(self.clock.now_us())
 
     def _check(
         self, member: Member | None, frame: peer_pb2.PeerFrame
     ) -> incarnations.ClaimRefusal | None:
         """Return the rejection of a hello whose sender does not fit the topology, or None."""
-        if why := self.identity.outdated(frame.hello):
+        if why := self.local.versions.outdated(frame.hello):
             log.error("peer_refused peer=%s why=%s", frame.hello.node, why)
             return incarnations.ClaimRefusal(why, is_final=True)
         if member is None:
             return incarnations.ClaimRefusal(
                 f"{frame.hello.node!r} is not a member", is_final=False
             )
-        if dissent := self.identity.dissent(frame):
+        if dissent := self.local.handshaker.dissent(frame):
             return incarnations.ClaimRefusal(dissent, is_final=False)
         return None
 
     def _probe_for(self, member: Member, hello: peer_pb2.Hello) -> Probe | None:
         """Return the probe that shows whether a hello comes from a copy, if it may."""
         number = member.number
-        known = self.identity.known_incarnation(hello.node)
+        known = self.local.peers.newest(hello.node)
         is_beside = bool(self._others(number, hello))
         why = incarnations.question(
             hello.node, known, hello, is_beside=is_beside, listed=member.address
         )
         if why is None:
             return None
-        topology = self.identity.topology
-        if is_beside and self.identity.number not in constantly_watched(topology, number):
+        topology = self.local.topology
+        if is_beside and self.local.number not in constantly_watched(topology, number):
             # The connected process sends this node no regular heartbeats, so it may well be alive.
             for other in self._others(number, hello):
                 if not other.is_bulk:
                     other.ask_for_heartbeat()
-        addresses = self.identity.addresses.candidates(member.id, member.address)
+        addresses = self.local.identity.addresses.candidates(member.id, member.address)
         if member.id in self._overrides:
             addresses = [self._overrides[member.id]]
         elif (announced := announced_address(hello)) and announced not in addresses:
@@ -486,8 +489,8 @@ class InboundLinks:
             return False
         frame = parse_frame(data)
         accepted.received_us = self.clock.now_us()
-        self.identity.take(frame)
-        accepted.needs_topology |= self.identity.is_older(frame)
+        self.local.headers.take(frame)
+        accepted.needs_topology |= self.local.headers.is_older(frame)
         if "heartbeat" in frame:
             beat = frame.heartbeat
             accepted.echo = beat.seq
@@ -531,8 +534,8 @@ class InboundLinks:
             self._pump.tracing.on_peer_frame(accepted.number, frame)
         every = chain(requests.writes, requests.reads, requests.forwards, failures)
         accepted.in_flight.begin(every, is_bulk=accepted.is_bulk)
-        if self.identity.refuses(frame):
-            accepted.push(_refused_by_epoch(requests, frame, self.identity.topology.epoch))
+        if self.local.headers.refuses(frame):
+            accepted.push(_refused_by_epoch(requests, frame, self.local.topology.epoch))
         else:
             if self.is_draining and requests.forwards:
                 failures = [*failures, *map(_refused_by_drain, requests.forwards)]
@@ -546,7 +549,7 @@ class InboundLinks:
         """Submit a frame's background requests, Paxos messages and status report."""
         if (background := self.codec.background_requests(accepted.number, frame)) is not None:
             accepted.in_flight.begin(background.requests, is_bulk=accepted.is_bulk)
-            if rejections := self.identity.reject_stale(frame, background):
+            if rejections := self.local.headers.reject_stale(frame, background):
                 accepted.push([*rejections])
             if background.requests:
                 self._pump.submit(background)

@@ -47,11 +47,12 @@ from kvnode.runtime.outbox import InFlight
 from kvnode.runtime.peers.calls import OutgoingCalls
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvnode.runtime.peers.exchange_codec import payload as exchanged
-from kvnode.runtime.peers.identity import NodeIdentity, level_of
 from kvnode.runtime.peers.incarnations import judge, wrong_node
 from kvnode.runtime.peers.latches import OutgoingLatches
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.peers.settling_codec import payload as settling
+from kvnode.runtime.peers.version_gate import level_of
 from kvnode.runtime.pump import Pump
 from kvproto import peer_pb2
 
@@ -190,8 +191,8 @@ class Link:
     def encode(self, messages: Sequence[PeerMessage]) -> bytes:
         """Return the next frame, with these messages and any topology or heartbeat that is due."""
         peer = self._peer
-        epoch = peer.identity.topology.epoch
-        frame = peer.identity.begin_frame(with_topology=self._known_epoch < epoch)
+        epoch = peer.local.topology.epoch
+        frame = peer.local.headers.begin_frame(with_topology=self._known_epoch < epoch)
         self._known_epoch = max(self._known_epoch, epoch)
         if self._is_beat_due:
             self._is_beat_due = False
@@ -221,7 +222,7 @@ class Peer:
         member: Member,
         address: str,
         *,
-        identity: NodeIdentity,
+        local: LocalMember,
         codec: PeerCodec,
         pump: Pump,
         limits: Limits,
@@ -242,10 +243,10 @@ class Peer:
         self.address = address
         """The address at which the peer last answered."""
         self._is_pinned = is_pinned
-        self.identity = identity
+        self.local = local
         self.codec = codec
         self.pump = pump
-        self.is_remote = identity.topology.is_remote(identity.number, member.number)
+        self.is_remote = local.topology.is_remote(local.number, member.number)
         """Whether the peer is in another region."""
         self.limits = limits.between_regions() if self.is_remote else limits
         self.round_trip_us = 0
@@ -334,12 +335,12 @@ class Peer:
         """Return the addresses to dial, in order."""
         if self._is_pinned:
             return [self.listed_address]
-        return self.identity.addresses.candidates(self.id, self.listed_address)
+        return self.local.identity.addresses.candidates(self.id, self.listed_address)
 
     def hello(self) -> bytes:
         """Return the first frame of a stream."""
-        frame = self.identity.begin_frame(with_topology=self._is_behind)
-        frame.hello.CopyFrom(self.identity.hello(self.id))
+        frame = self.local.headers.begin_frame(with_topology=self._is_behind)
+        frame.hello.CopyFrom(self.local.handshaker.hello(self.id))
         return frame.SerializeToString()
 
     def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
@@ -351,27 +352,27 @@ class Peer:
         # Nothing in the response of another node, or of a copy, may take effect.
         if frame.hello.node != self.id and (frame.hello.node or not frame.hello.refused):
             self._complain(wrong_node(self.id, frame.hello.node), logging.WARNING)
-        if why := judge(self.id, self.identity.known_incarnation(self.id), frame.hello):
+        if why := judge(self.id, self.local.peers.newest(self.id), frame.hello):
             # The rejected process learns the reason when it connects to this node.
             self._complain(why)
         self.epoch = frame.epoch
-        self.identity.take(frame)
-        self._is_behind = self.identity.needs_topology(frame)
+        self.local.headers.take(frame)
+        self._is_behind = self.local.handshaker.needs_topology(frame)
         if frame.hello.refused and frame.hello.final:
-            self.identity.on_rejected_permanently(frame.hello.reason)
+            self.local.handshaker.on_rejected_permanently(frame.hello.reason)
         if frame.hello.refused:
             # A rejection is expected while a node joins, because one side does not know the current
             # members yet. It is only a warning: the next handshake carries the topology, or the
             # joining node raises the alarm.
-            is_joining = self._is_behind or self.identity.is_outside
+            is_joining = self._is_behind or self.local.installer.is_outside
             self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
-        if self.identity.is_outside:
-            self._complain(self.identity.why_isolated, logging.WARNING)
-        if too_old := self.identity.outdated(frame.hello):
+        if self.local.installer.is_outside:
+            self._complain(self.local.installer.why_isolated, logging.WARNING)
+        if too_old := self.local.versions.outdated(frame.hello):
             self._complain(too_old)
         self._logged_refusals.clear()
-        self.identity.on_hello(frame.hello)
-        self.identity.on_linked(frame)
+        self.local.handshaker.on_hello(frame.hello)
+        self.local.handshaker.on_linked(frame)
         self.incarnation = frame.hello.incarnation
         self.knows_publications = level_of(frame.hello) >= FeatureLevel.PUBLICATIONS
         self.knows_calls = level_of(frame.hello) >= FeatureLevel.TYPED_KEYS
@@ -412,7 +413,7 @@ class Peer:
         """
         frame = parse_frame(data)
         self.epoch = frame.epoch
-        self.identity.take(frame)
+        self.local.headers.take(frame)
         if "heartbeat" in frame:
             beat = frame.heartbeat
             self.on_heartbeat(beat.wall_ms, beat.echo, beat.agreed_ms)

@@ -40,8 +40,8 @@ from kvnode.runtime.clients.forwarding import Target
 from kvnode.runtime.peers.announcements import Announcements
 from kvnode.runtime.peers.calls import OutgoingCalls
 from kvnode.runtime.peers.codec import PeerCodec
-from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import REQUESTS, Peer
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.peers.relocation import Relocator
 from kvnode.runtime.pump import Pump
@@ -75,7 +75,7 @@ class Links:
     """Keeps a link to every other member of the current topology.
 
     Args:
-        identity: This node's id, incarnation and topology.
+        local: This node as a member of its cluster.
         codec: Encodes and decodes frames.
         pump: Receives the responses and the peers' state changes, and provides the clock.
         limits: The node's limits.
@@ -87,7 +87,7 @@ class Links:
 
     def __init__(
         self,
-        identity: NodeIdentity,
+        local: LocalMember,
         codec: PeerCodec,
         pump: Pump,
         limits: Limits,
@@ -97,7 +97,7 @@ class Links:
         overrides: Mapping[str, str],
         on_poll: Callable[[], None] = lambda: None,
     ) -> None:
-        self._identity = identity
+        self._local = local
         self._codec = codec
         self._pump = pump
         self._limits = limits
@@ -115,20 +115,20 @@ class Links:
             on_rescheduled=self._schedule_poll,
         )
         self._announcements = Announcements(limits, now, self._clock.machine_ms())
-        self._relocator = Relocator(identity, pump, transport.probe)
+        self._relocator = Relocator(local, pump, transport.probe)
         self._has_quiet_peers = self._is_stopped = False
         self.disk_stall = DiskStall(limits, self._can_be_spared)
         self._wrong_clocks: frozenset[NodeNumber] = frozenset()
         """The nodes whose clocks were last logged as wrong."""
         self._poll_timer = self._clock.call_later(0, self._poll)
-        identity.start_bootstrap()
+        local.installer.start_bootstrap()
 
     def follow(self, topology: Topology) -> None:
         """Add and drop links, so that there is one to each other member of the topology."""
         if self._is_stopped:
             return  # A new link would keep the stopping process from exiting.
         wanted = {member.number: member for member in topology.members}
-        wanted.pop(self._identity.number, None)
+        wanted.pop(self._local.number, None)
         for number in [number for number in self.peers if number not in wanted]:
             self._drop(number, "no longer a member")
         for number, member in wanted.items():
@@ -136,18 +136,16 @@ class Links:
             known = self.peers.get(number)
             if known is not None and address not in (known.listed_address, known.address):
                 self._drop(number, "its address changed")
-            elif (
-                known and not known.is_remote and topology.is_remote(self._identity.number, number)
-            ):
+            elif known and not known.is_remote and topology.is_remote(self._local.number, number):
                 # A joining node learns its own region only when it becomes a member.
                 self._drop(number, "it is in another region")
             if number not in self.peers:
                 self._add(member, address)
-            elif why := self._identity.outdated_since_handshake(number):
+            elif why := self._local.versions.outdated_since_handshake(number):
                 self.peers[number].end(why)
             self.peers[number].listed_address = address
         self._relocator.start()  # A node follows its first topology once it is listening.
-        constant = constantly_watched(topology, own := self._identity.number)
+        constant = constantly_watched(topology, own := self._local.number)
         self.detector.follow(peers_after(topology, own), constant, self._clock.now_us())
         self._has_quiet_peers = len(constant) < len(self.peers)
         for number, peer in self.peers.items():
@@ -161,7 +159,7 @@ class Links:
         if moved := [number for number, peer in self.peers.items() if peer.id in ids]:
             for number in moved:
                 self._drop(number, "its route changed")
-            self.follow(self._identity.topology)
+            self.follow(self._local.topology)
 
     def send(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
         """Send requests and replies to a node. They are dropped if there is no link to it."""
@@ -197,7 +195,7 @@ class Links:
             for node, peer in self.peers.items()
             if self.detector.state(node) is not PeerState.DOWN
             and not peer.is_remote
-            and node not in self._identity.skews.wrong
+            and node not in self._local.node.skews.wrong
             and levels.supports(node, FeatureLevel.FORWARDED_CALLS)
         ]
         healthy = [peer for peer in able if self.detector.state(peer.number) is PeerState.UP]
@@ -262,7 +260,7 @@ class Links:
         """End all links permanently."""
         self._is_stopped = True
         with suppress(StorageError):  # The node may be stopping because its store has failed.
-            self._identity.peer_progress.save(self._clock.now_us())
+            self._local.peers.progress.save(self._clock.now_us())
         self._poll_timer.cancel()
         for number in list(self.peers):
             self._drop(number, "this node is stopping")
@@ -280,11 +278,11 @@ class Links:
             if self._has_quiet_peers:
                 self._announce(result.silent, now)
             self._pump.watch_disk(self.disk_stall, now)
-            if self._identity.skews.wrong != self._wrong_clocks:
+            if self._local.node.skews.wrong != self._wrong_clocks:
                 self._log_clocks()
             self._relocator.poll()
-            if now >= self._identity.peer_progress.save_at:
-                self._identity.peer_progress.save(now)
+            if now >= self._local.peers.progress.save_at:
+                self._local.peers.progress.save(now)
             self._on_poll()
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)
@@ -309,11 +307,11 @@ class Links:
         def is_up(node: NodeNumber) -> bool:
             return self.detector.state(node) is not PeerState.DOWN
 
-        return can_be_spared(self._identity.topology, self._identity.number, is_up)
+        return can_be_spared(self._local.topology, self._local.number, is_up)
 
     def _log_clocks(self) -> None:
         """Log each node whose clock has begun or ceased to count as wrong."""
-        skews, topology = self._identity.skews, self._identity.topology
+        skews, topology = self._local.node.skews, self._local.topology
         before, self._wrong_clocks = self._wrong_clocks, skews.wrong
         for member in topology.members:
             if member.number in skews.wrong - before:
@@ -326,7 +324,7 @@ class Links:
         self.peers[member.number] = peer = Peer(
             member,
             address,
-            identity=self._identity,
+            local=self._local,
             codec=self._codec,
             pump=self._pump,
             limits=self._limits,

@@ -20,7 +20,7 @@ from kvnode.core.membership.paxos.proposal import Proposal, ProposalOutcome, Pro
 from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import SetNode
 from kvnode.core.ring.topology import FIRST_EPOCH, NodeId
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.pump import Pump
 
 log = logging.getLogger(__name__)
@@ -36,14 +36,14 @@ class Relocator:
     """Proposes this node's new address until the topology lists it.
 
     Args:
-        identity: This node's id, addresses and topology.
+        local: This node as a member of its cluster.
         pump: Runs the proposal, and provides the clock.
         probe: Finds out which process answers at an address.
     """
 
-    def __init__(self, identity: NodeIdentity, pump: Pump, probe: ProbeAddress) -> None:
-        self._identity = identity
-        self._book = identity.addresses
+    def __init__(self, local: LocalMember, pump: Pump, probe: ProbeAddress) -> None:
+        self._local = local
+        self._book = local.identity.addresses
         self._pump = pump
         self._probe = probe
         self._is_started = self._is_busy = False
@@ -56,10 +56,10 @@ class Relocator:
 
     def poll(self) -> None:
         """Start the next attempt, if the address has yet to be registered."""
-        book, topology = self._book, self._identity.topology
+        book, topology = self._book, self._local.topology
         if book.own == book.previous or self._is_busy or topology.is_planned:
             return
-        member = topology.member(self._identity.id)
+        member = topology.member(self._local.id)
         if member is None or not self._is_started or self._pump.clock.now_us() < self._retry_at:
             return
         if member.address != book.own:
@@ -68,24 +68,24 @@ class Relocator:
             elif member.votes:
                 self._check(member.address, self._on_listed_address_checked)
             else:  # The operator has just chosen the listed address, with `kvnode add`.
-                self._identity.remember_address()
+                self._local.remember_address()
         elif topology.epoch > FIRST_EPOCH or not book.previous:
-            self._identity.remember_address()
+            self._local.remember_address()
         elif len(book.listed_by) >= len(topology.members) - 1:
             # In the first epoch, each node lists the addresses of the file with which it started.
             if book.previous in book.listed_by.values():
                 self._check(book.own, self._on_new_address_checked)
             else:
-                self._identity.remember_address()
+                self._local.remember_address()
 
     def _check(self, address: str, then: Callable[[bool], None]) -> None:
         """Call `then` with whether this process answers at an address."""
-        self._is_busy, identity = True, self._identity
-        self._probe(address, identity.id, lambda alive: then(alive == identity.incarnation))
+        self._is_busy, local = True, self._local
+        self._probe(address, local.id, lambda alive: then(alive == local.identity.incarnation))
 
     def _on_listed_address_checked(self, is_here: bool) -> None:
         if is_here:
-            self._identity.remember_address()
+            self._local.remember_address()
         else:
             self._check(self._book.own, self._on_new_address_checked)
 
@@ -93,13 +93,13 @@ class Relocator:
         if not is_here:
             self._retry("this node cannot reach itself at that address")
             return
-        topology = self._identity.topology
+        topology = self._local.topology
         moves = sorted(self._book.moves(topology).items())
         # Nodes that trade addresses derive the same id, so that their change is made once.
         change_id = blake2b(repr((topology.epoch, moves)).encode(), digest_size=16).digest()
         changes = tuple(SetNode(node, address) for node, address in moves)
         ends_at = Instant(self._pump.clock.now_us() + _AGREEMENT_US)
-        self._identity.propose(Proposal(change_id, changes, ends_at, self._on_outcome))
+        self._local.node.propose(Proposal(change_id, changes, ends_at, self._on_outcome))
         self._pump.wake()
 
     def _on_outcome(self, outcome: ProposalOutcome) -> None:

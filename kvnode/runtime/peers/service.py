@@ -23,7 +23,7 @@ from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
 from kvnode.runtime.outbox import Outgoing
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.codec import BadFrame
-from kvnode.runtime.peers.identity import TopologyNotDurable
+from kvnode.runtime.peers.frame_headers import TopologyNotDurable
 from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
 from kvnode.runtime.peers.link import BULK, LINK
 from kvnode.runtime.pump import Pump

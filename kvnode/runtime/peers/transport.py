@@ -149,7 +149,7 @@ class Dialler:
     async def _back_off(self) -> None:
         """Wait before reconnecting. `Link.redial` cuts the wait short, but not to nothing."""
         peer, pause_s = self._peer, self._pause_s
-        if peer.identity.is_outside:
+        if peer.local.installer.is_outside:
             pause_s = _OUTSIDE_S
         elif peer.is_constant:
             pause_s = self._shortest_s

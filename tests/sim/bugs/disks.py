@@ -149,7 +149,7 @@ def _unknown_incarnation_ignored() -> Sequence[Place]:
     """A node with a wiped or restored disk ignores that its peers know a later incarnation of it,
     and so does not notice its data loss.
     """
-    return [(NodeIdentity, "_on_rollback", lambda self, hello: None)]
+    return [(NodeIdentity, "_on_rollback", lambda self, hello, batch: None)]
 
 
 @mutant("a truncated log not reported", breaks="5-damage-is-doubted", seed=2)

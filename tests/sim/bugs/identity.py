@@ -8,7 +8,7 @@ from kvnode.core import keys
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.ring.bootstrap import Bootstrap
 from kvnode.runtime.peers import incarnations
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.frame_headers import FrameHeaders
 from tests.sim.bugs.planted import Place, everywhere, mutant
 
 
@@ -17,7 +17,7 @@ def _old_epoch() -> Sequence[Place]:
     """A node executes requests from peers that have an outdated topology, instead of rejecting
     them.
     """
-    return [(NodeIdentity, "is_older", lambda self, frame: False)]
+    return [(FrameHeaders, "is_older", lambda self, frame: False)]
 
 
 @mutant("a recreated keyspace has the old records", breaks="8-owners-equal", seed=72)

@@ -585,9 +585,9 @@ def _looks_are_tried_at_once_again() -> list[Place]:
 def _start_numbers_tell_all() -> list[Place]:
     admit = NodeIdentity._on_rollback
 
-    def before(self: NodeIdentity, hello: peer_pb2.Hello) -> None:
+    def before(self: NodeIdentity, hello: peer_pb2.Hello, batch) -> None:
         if hello.known_start >= self.start_number:
-            admit(self, hello)
+            admit(self, hello, batch)
 
     return [(NodeIdentity, "_on_rollback", before)]
 

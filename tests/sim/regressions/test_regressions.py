@@ -34,7 +34,7 @@ from kvnode.core.tasks.steps import Sleep, Steps
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record, Version
 from kvnode.runtime.clients.service import ClientService
-from kvnode.runtime.peers import identity, incarnations
+from kvnode.runtime.peers import incarnations, known_peers
 from kvnode.runtime.pump import BLOCKED
 from kvproto import peer_pb2
 from tests.sim.bugs.planted import Mutant, Place, planted
@@ -166,7 +166,7 @@ def _one_full_replica_fails_a_forwarded_write() -> list[Place]:
 
 
 def _only_the_first_page_of_peers_is_loaded() -> list[Place]:
-    return [(identity, "scan_all", lambda engine, *bounds: engine.scan(*bounds, 4_096))]
+    return [(known_peers, "scan_all", lambda engine, *bounds: engine.scan(*bounds, 4_096))]
 
 
 def _a_node_without_space_stays_the_home() -> list[Place]:

@@ -172,7 +172,7 @@ def logged(cluster: Cluster) -> dict[NodeNumber, list[bytes]]:
 
 
 def epochs(cluster: Cluster) -> set[int]:
-    return {host.identity.topology.epoch for host in cluster.hosts.values() if host.identity}
+    return {host.local.topology.epoch for host in cluster.hosts.values() if host.local}
 
 
 def is_still(topology: Topology) -> bool:

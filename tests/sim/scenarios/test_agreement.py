@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.base.batch import WriteBatch
 from kvnode.core.membership.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
-from kvnode.runtime.peers.identity import TOPOLOGY
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.storage.port import Position
 from tests.sim.scenarios.clusters import S, epochs, idle_cluster_of
 
@@ -92,8 +92,8 @@ def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     host.start()
     cluster.run(3 * S)
     assert host.incarnation is not None
-    assert host.identity is not None
-    member = host.identity.topology.by_number(3)
+    assert host.local is not None
+    member = host.local.topology.by_number(3)
     assert member is not None
     assert member.voter == host.incarnation.proposer.voter.store_id != 0
     for number in (1, 2):
@@ -109,7 +109,7 @@ def test_dropped_and_recreated_keyspace_gets_a_new_generation(seed: int) -> None
         outcomes = cluster.change(1 + number, b"%d" % number, change)
         cluster.run(2 * S)
         assert [each.epoch for each in outcomes] == [number + 2]
-    assert cluster.hosts[1].identity is not None
-    carts = cluster.hosts[1].identity.topology.keyspace("carts")
+    assert cluster.hosts[1].local is not None
+    carts = cluster.hosts[1].local.topology.keyspace("carts")
     assert carts is not None
     assert carts.generation == 4

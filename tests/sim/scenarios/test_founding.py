@@ -33,9 +33,9 @@ def test_nodes_only_added_to_cluster_toml_do_not_serve_and_report_why(
     added = world.add_strangers(count)
     world.run(10 * S)
     for host in added:
-        assert host.identity is not None
-        assert (host.identity.is_outside, host.identity.topology.epoch) == (True, 0)
-        assert "running cluster sim (n1, n2 and n3)" in host.identity.why_isolated
+        assert host.local is not None
+        assert (host.local.installer.is_outside, host.local.topology.epoch) == (True, 0)
+        assert "running cluster sim (n1, n2 and n3)" in host.local.installer.why_isolated
     assert Client(world, 1).get(KEY).value == b"v"
 
 
@@ -49,12 +49,12 @@ def test_added_nodes_do_not_bootstrap_a_second_cluster_while_all_members_are_dow
     added = world.add_strangers(7)
     world.run(60 * S)
     for host in added:
-        assert host.identity is not None
-        assert "has not reached n1, n2 and n3 yet" in host.identity.why_isolated
+        assert host.local is not None
+        assert "has not reached n1, n2 and n3 yet" in host.local.installer.why_isolated
     for host in world.hosts.values():
         host.start()
     world.run(10 * S)
-    assert all(host.identity is not None and host.identity.is_outside for host in added)
+    assert all(host.local is not None and host.local.installer.is_outside for host in added)
     assert Client(world, 1).get(KEY).value == b"v"
 
 
@@ -66,11 +66,11 @@ def test_wiped_node_serves_only_after_it_has_reached_its_cluster(seed: int) -> N
     world.isolate(3)
     lost.start()
     world.run(10 * S)
-    assert lost.identity is not None
-    assert "has not reached n1 and n2 yet" in lost.identity.why_isolated
+    assert lost.local is not None
+    assert "has not reached n1 and n2 yet" in lost.local.installer.why_isolated
     world.heal()
-    assert world.run(5 * S, until=lambda: not lost.identity or not lost.identity.why_isolated)
-    assert lost.identity.topology == world.topology
+    assert world.run(5 * S, until=lambda: not lost.local or not lost.local.installer.why_isolated)
+    assert lost.local.topology == world.topology
 
 
 def test_majority_bootstraps_the_cluster_before_the_other_nodes_start(seed: int) -> None:
@@ -82,7 +82,7 @@ def test_majority_bootstraps_the_cluster_before_the_other_nodes_start(seed: int)
     for number in (1, 2, 4):
         world.hosts[number].start()
     world.run(S)
-    assert all(world.hosts[number].identity.topology.is_planned for number in (1, 2, 4))
+    assert all(world.hosts[number].local.topology.is_planned for number in (1, 2, 4))
     world.run(S)
     assert Client(world, 0).put(KEY, b"v").outcome == OK
     for number in (3, 5):
@@ -91,7 +91,7 @@ def test_majority_bootstraps_the_cluster_before_the_other_nodes_start(seed: int)
 
 
 def _planned(world: Cluster) -> list[bool]:
-    return [host.identity.topology.is_planned for host in world.hosts.values() if host.identity]
+    return [host.local.topology.is_planned for host in world.hosts.values() if host.local]
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_returning_member_gets_the_topology_after_all_its_peers_were_replaced(
     away.start()
 
     def is_told() -> bool:
-        return away.identity is not None and away.identity.topology == world.topology
+        return away.local is not None and away.local.topology == world.topology
 
     assert world.run(5 * S, until=is_told)
     assert away.incarnation is not None
@@ -140,7 +140,7 @@ def test_wiped_member_does_not_adopt_the_topology_of_a_single_lagging_peer(seed:
     world.change(1, b"id", SteerTransfers(TransferAction.PAUSE))
     world.run(5 * S)
     newest = world.topology.epoch
-    assert world.hosts[4].identity.topology.epoch < newest
+    assert world.hosts[4].local.topology.epoch < newest
 
     note = world.note_topology
     world.note_topology = lambda node, topology: (

@@ -54,7 +54,7 @@ def test_heartbeats_are_encoded_only_on_new_or_faulty_links_or_with_a_new_topolo
     cluster.follow(3, cluster.topology.with_members(cluster.topology.members))
     cluster.run(S)
     assert received, "a topology is news"
-    epochs = {host.identity.topology.epoch for host in cluster.hosts.values() if host.identity}
+    epochs = {host.local.topology.epoch for host in cluster.hosts.values() if host.local}
     assert epochs == {2}
 
 

@@ -200,14 +200,14 @@ def test_no_clock_stays_wrong_or_corrected_when_all_jump_together(seed):
 def test_copy_of_a_running_node_is_refused_by_a_quiet_peer_that_cannot_probe_the_original(seed):
     cluster = idle_cluster(seed)
     other = cluster.hosts[strangers_of(cluster, 1)[0]]
-    original = cluster.hosts[1].identity.incarnation
+    original = cluster.hosts[1].local.identity.incarnation
     assert cluster.run(
         10 * S, until=lambda: cluster.now_us - other.transport.accepted[1].links[0].received_us > S
     )
     other.transport._who_answers = lambda _: 0
     cluster.copy_identity(1)
     cluster.run(3 * S)
-    assert other.identity.known_incarnation("n1").incarnation == original
+    assert other.local.peers.newest("n1").incarnation == original
 
 
 def test_idle_node_polls_its_detector_once_per_heartbeat(seed, monkeypatch):

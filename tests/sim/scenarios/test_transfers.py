@@ -19,7 +19,7 @@ LATEST_S = 120
 
 def newest(cluster: Cluster) -> Topology:
     """Return the newest topology on any running node."""
-    known = [host.identity.topology for host in cluster.hosts.values() if host.identity]
+    known = [host.local.topology for host in cluster.hosts.values() if host.local]
     return max(known, key=lambda each: each.epoch)
 
 
@@ -73,12 +73,12 @@ def test_joining_node_receives_its_share_of_partitions(seed: int) -> None:
     client = write(cluster, range(60))
     (joining,) = cluster.add_strangers(1)
     cluster.run(S)
-    assert joining.identity is not None
-    assert joining.identity.is_outside
+    assert joining.local is not None
+    assert joining.local.installer.is_outside
     cluster.change(1, b"id", AddNode("n6", "sim:6"))
     topology = run_until_still(cluster, client)
     assert topology.partitions_of(6)
-    assert not joining.identity.why_isolated
+    assert not joining.local.installer.why_isolated
     assert_owners_hold(cluster, topology)
 
 

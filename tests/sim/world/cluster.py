@@ -348,11 +348,11 @@ class Cluster:
         """
         self.trace("topology", node, topology.epoch)
         host = self.hosts[node]
-        if host.identity is None or topology.epoch <= host.identity.topology.epoch:
+        if host.local is None or topology.epoch <= host.local.topology.epoch:
             return
         try:
             with contextlib.suppress(StorageStalled, StorageFull):
-                host.identity.install(encode_topology(topology))
+                host.local.installer.install(encode_topology(topology))
         except StorageFenced as exc:
             host.fail(exc)
 

@@ -520,7 +520,7 @@ class Faults:
     def _check_strangers(self) -> None:
         """Assert that no node serves clients without being a member."""
         for stranger in self._world.strangers.values():
-            if stranger.identity is not None and not stranger.identity.topology.is_planned:
+            if stranger.local is not None and not stranger.local.topology.is_planned:
                 text = f"seed {self._seed}: node {stranger.number} serves, and is no member"
                 raise Broken("one-cluster", text)
 
@@ -548,8 +548,8 @@ class Faults:
         """Create the temporary keyspace, or drop it if it exists, and schedule operations on it."""
         self._turns_left -= 1
         host = self._world.hosts[node]
-        identity, proposer = host.identity, host.incarnation
-        is_there = identity is not None and identity.topology.keyspace(EXTRA) is not None
+        local, proposer = host.local, host.incarnation
+        is_there = local is not None and local.topology.keyspace(EXTRA) is not None
         settings = {"sloppy": self._world.chance("new keyspaces").random() < 0.5}
         change = DropKeyspace(EXTRA) if is_there else CreateKeyspace(EXTRA, settings)
         outcomes = self._world.change(node, change_id, change)

@@ -55,9 +55,9 @@ class CheckedService(ClientService):
     """The real client service, which shows the checker the operations that it admits."""
 
     def __init__(self, world: Cluster, host: Host) -> None:
-        identity, links = host.identity, host.links
+        local, links = host.local, host.links
         validator = Validator(
-            lambda: identity.topology,
+            lambda: local.topology,
             world.limits,
             cluster_key=CLUSTER_KEY,
             now_us=host.pump.clock.now_us,
@@ -68,7 +68,7 @@ class CheckedService(ClientService):
             validator,
             host.pump,
             world.limits,
-            why_isolated=lambda: identity.why_isolated,
+            why_isolated=lambda: local.installer.why_isolated,
             request_topology=links.beat,
         )
         self._world = world

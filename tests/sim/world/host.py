@@ -31,7 +31,7 @@ from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.core.versions.record import DamagedRecord, verify
 from kvnode.lifecycle.memory_start import is_kept, record_loss
 from kvnode.lifecycle.startup import StartedNode, StartOptions, start_incarnation
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
@@ -44,6 +44,7 @@ from tests.sim.world.redis_front import RedisFront
 from tests.sim.world.runtime import CheckedPump
 from tests.sim.world.transport import CheckedLinks, Transport
 from tests.sim.world.wire import Wire
+from tests.support.members import blocking_sync
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Cluster
@@ -62,7 +63,7 @@ _REMOVED_US, _REMOVED_LOOK_US = 30_000_000, 50_000
 class Host:
     """One node. Its disk and clock survive restarts.
 
-    `incarnation`, `identity`, `pump`, `links` and `transport` belong to the current run, and are
+    `incarnation`, `local`, `pump`, `links` and `transport` belong to the current run, and are
     None while the node is down.
     """
 
@@ -100,7 +101,7 @@ class Host:
         self._frozen: list[tuple[Callable[..., None], tuple[object, ...]]] | None = None
         """The callbacks that wait until a paused process is resumed."""
         self._filed = filed or world.topology
-        self.identity: NodeIdentity | None = None
+        self.local: LocalMember | None = None
         self.wire: Wire | None = None
         self.why_ended = ""
         """Why the latest incarnation ended."""
@@ -230,31 +231,42 @@ class Host:
             self._trace("refused")
             self._end(f"cannot begin: {exc}")
             return
-        self.incarnation, self.identity = begun.node, begun.identity
+        self.incarnation = begun.node
         self.losses.note_journal()
         self.journal = begun.node.replica.journal
         if self.journal.id != begun.identity.incarnation:
             self.losses.note_journal()  # The id comes from the store, which may be outdated.
         self.disk.incarnations += (begun.identity.incarnation,)
-        self.pump = CheckedPump(self, world, begun.node, begun.identity)
+        self.pump = CheckedPump(
+            self, world, begun.node, lambda data: local.installer.on_decided(data)
+        )
         self.is_on_copy = False
-        begun.identity.attach(self.pump)
-        begun.identity.follow = self._on_followed
+        self.local = local = LocalMember(
+            begun.node,
+            begun.identity,
+            begun.peers,
+            self.disk,
+            self.pump,
+            sync=blocking_sync(self.disk),
+            on_topology=self._on_followed,
+            wall_ms=lambda: self.corrected_ms,
+            later=lambda delay_s, act: self.later(int(1e6 * delay_s), act),
+        )
         self._trace("start", self.incarnation.replica.actor)
         if self.is_member:
             world.watch.steps.on_begun(self.number)
-        if begun.identity.topology.epoch > world.topology.epoch:
+        if self.local.topology.epoch > world.topology.epoch:
             self._report_topology()  # The last process stored it, but ended before applying it.
         wire = Wire(
-            begun.identity,
+            self.local,
             world.limits,
             cluster_key=CLUSTER_KEY,
             now_us=lambda: Instant(world.now_us),
         )
         self.wire = wire
-        self.transport = transport = Transport(self, world, begun.identity, wire)
+        self.transport = transport = Transport(self, world, self.local, wire)
         self.links = CheckedLinks(
-            begun.identity,
+            self.local,
             wire.codec,
             self.pump,
             world.limits,
@@ -262,7 +274,7 @@ class Host:
             reply=transport.inbound.reply,
             overrides={},
         )
-        self.links.follow(begun.identity.topology)
+        self.links.follow(self.local.topology)
         for other in world.hosts.values():
             if other.transport is not None and self.is_member and other is not self:
                 other.transport.dial(self.number)
@@ -302,20 +314,20 @@ class Host:
 
     def _report_topology(self) -> None:
         """Have the cluster record and check the topology that this node uses."""
-        world, topology = self._world, self.identity.topology
+        world, topology = self._world, self.local.topology
         before = world.epochs.get(topology.epoch - 1)
         if before is not None and topology.epoch not in world.epochs:
             world.votes.on_topology(before, topology)
         world.note_topology(self.number, topology)
 
     def _on_followed(self) -> None:
-        if self.identity is not None:
+        if self.local is not None:
             self._report_topology()
-        if self.links is not None and self.identity is not None:
-            self.links.follow(self.identity.topology)
+        if self.links is not None and self.local is not None:
+            self.links.follow(self.local.topology)
             self.transport.inbound.broadcast_topology()
             self.serve_redis()  # The node may have joined the cluster.
-        if self.identity is not None and self.identity.is_removed:
+        if self.local is not None and self.local.installer.is_removed:
             self.later(0, lambda: self._end_removed(self._world.now_us))
 
     def _end_removed(self, since_us: int) -> None:
@@ -323,9 +335,9 @@ class Host:
 
         This mirrors kvnode.lifecycle.termination.
         """
-        assert self.identity is not None
-        world, epoch = self._world, self.identity.topology.epoch
-        others = [host.identity for host in world.hosts.values()]
+        assert self.local is not None
+        world, epoch = self._world, self.local.topology.epoch
+        others = [host.local for host in world.hosts.values()]
         know = sum(each is not None and each.topology.epoch >= epoch for each in others)
         if 2 * know > len(others) or world.now_us - since_us >= _REMOVED_US:
             self.stop()
@@ -370,7 +382,6 @@ class Host:
             start,
             born=self._filed if is_founded else replace(self._filed, epoch=PLANNED_EPOCH),
             wall_ms=lambda: self.corrected_ms,
-            later=lambda delay_s, act: self.later(int(1e6 * delay_s), act),
         )
         proofs = begun.node.replica.proofs
         if damage and any(proofs.is_proven(each) for each in proofs.owned()):
@@ -499,7 +510,7 @@ class Host:
 
     def _end(self, why: str) -> None:
         transport, self.transport, self.links = self.transport, None, None
-        self.incarnation = self.identity = self.pump = self._frozen = None
+        self.incarnation = self.local = self.pump = self._frozen = None
         self.why_ended = why
         self.disk.open_read_only()  # the checker reads the stores of stopped nodes
         if transport is not None:

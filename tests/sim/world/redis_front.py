@@ -42,7 +42,7 @@ class RedisFront:
         self.loop = VirtualLoop(host, world)
         self.loop.enter()
         self.connections: dict[Connection, None] = {}
-        clients, identity = world.front(host.number).service, host.identity
+        clients, local = world.front(host.number).service, host.local
         self.service = RedisService(
             host.incarnation,
             clients.executor,
@@ -52,7 +52,7 @@ class RedisFront:
             feeds=clients.feeds,
             keyspaces=KeyspaceChanges(
                 host.incarnation,
-                why_isolated=lambda: identity.why_isolated,
+                why_isolated=lambda: local.installer.why_isolated,
                 request_topology=host.links.beat,
                 wake=host.pump.wake,
             ),

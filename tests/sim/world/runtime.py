@@ -32,7 +32,6 @@ from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
 from kvnode.core.turns.precompute import precompute
 from kvnode.runtime.disk.threads import Done, Work
-from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.pump import Pump
 from kvnode.runtime.settings.toml import ServeError
@@ -242,7 +241,7 @@ class CheckedPump(Pump):
 
     clock: VirtualClock
 
-    def __init__(self, host: Host, world: Cluster, node: Node, identity: NodeIdentity) -> None:
+    def __init__(self, host: Host, world: Cluster, node: Node, on_decided) -> None:
         syncs, threads = SyncThread(host, world, self.on_synced), ReaderThreads(host, world)
         super().__init__(
             node,
@@ -251,7 +250,7 @@ class CheckedPump(Pump):
             request_sync=syncs.request,
             request_later=syncs.request_later,
             on_alarm=lambda _: None,
-            on_decided=identity.on_decided,
+            on_decided=on_decided,
             on_restored=lambda *response: host.restored.append(response),
             on_blocked=host.turn_away,
             # Simulated values are small, so precompute for records of every size.

@@ -249,12 +249,12 @@ def test_clients_learn_a_topology_that_a_node_first_uses_after_a_restart(seed, m
     cluster, (client, *_), _ = world_of(seed)
     host, epoch = cluster.hosts[1], cluster.topology.epoch
     stored = []
-    monkeypatch.setattr(host.identity, "_apply", stored.append)
+    monkeypatch.setattr(host.local.installer, "_apply", stored.append)
     cluster.change(1, b"change", CreateKeyspace("new", {}))
     assert cluster.run(5_000_000, until=lambda: bool(stored))
     host.kill()
     host.start()
-    client.follow(host.identity.topology.epoch)
+    client.follow(host.local.topology.epoch)
     assert cluster.topology.epoch == epoch + 1
 
 
@@ -308,7 +308,7 @@ def test_node_that_joins_after_the_last_fault_is_not_left_cut_off() -> None:
     faults.end_all()
     cluster.change(1, b"id", AddNode("n6", "sim:6"))
     cluster.run(10_000_000)
-    newcomer = cluster.hosts[6].identity
+    newcomer = cluster.hosts[6].local
     assert newcomer is not None
     assert newcomer.topology.epoch == cluster.topology.epoch
 
@@ -321,4 +321,4 @@ def test_copy_of_a_node_that_has_missed_a_change_of_n_starts_with_its_stored_top
     cluster.run(5_000_000)
     begin_duplicate(faults)
     (ghost,) = cluster.ghosts
-    assert ghost.identity.topology.epoch == cluster.born.epoch < cluster.topology.epoch
+    assert ghost.local.topology.epoch == cluster.born.epoch < cluster.topology.epoch

@@ -160,9 +160,9 @@ def test_wiped_or_restored_node_learns_from_its_peers_that_it_is_unproven(
         host.restore(image)
     host.start()
     assert cluster.run(20 * MS, until=lambda: unproven(cluster, host.number) > 0)
-    identity = host.identity
-    assert identity is not None
-    assert cluster.run(20 * MS, until=lambda: identity.start_number > 3), "once it is let in"
+    local = host.local
+    assert local is not None
+    assert cluster.run(20 * MS, until=lambda: local.identity.start_number > 3), "once it is let in"
     cluster.run(60 * S, until=lambda: unproven(cluster, host.number) == 0)
     assert unproven(cluster, host.number) == 0
 
@@ -375,7 +375,7 @@ def test_newer_topology_spreads_to_all_nodes_in_frames_without_failing_puts(seed
     for number in range(10):
         assert client.put(KEY, b"v%d" % number).outcome == OK
     cluster.run(2 * S)
-    assert {host.identity.topology.epoch for host in cluster.hosts.values() if host.identity} == {
+    assert {host.local.topology.epoch for host in cluster.hosts.values() if host.local} == {
         cluster.born.epoch + 1
     }
 

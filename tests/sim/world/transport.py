@@ -41,10 +41,11 @@ from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.peers.calls import NO_RESPONSE
 from kvnode.runtime.peers.codec import BadFrame, parse_frame, parse_hello
-from kvnode.runtime.peers.identity import NodeIdentity, TopologyNotDurable
+from kvnode.runtime.peers.frame_headers import TopologyNotDurable
 from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
 from kvnode.runtime.peers.link import BULK, LINK, Link, Peer
 from kvnode.runtime.peers.links import Links
+from kvnode.runtime.peers.local_member import LocalMember
 from kvproto import peer_pb2
 from kvproto.messages import check_message_size
 from kvproto.status import StreamEnded
@@ -169,10 +170,10 @@ class CheckedLinks(Links):
 class CheckedInbound(InboundLinks):
     """The real accepting side of the links, which shows the checker the requests that it takes."""
 
-    def __init__(self, host: Host, world: Cluster, identity: NodeIdentity, wire: Wire) -> None:
+    def __init__(self, host: Host, world: Cluster, local: LocalMember, wire: Wire) -> None:
         pump = _PumpView(host.pump, self._submit)
         super().__init__(
-            identity,
+            local,
             wire.codec,
             pump,
             world.limits,
@@ -195,19 +196,19 @@ class CheckedInbound(InboundLinks):
         super()._take_requests(accepted, frame)
 
     def _take_background_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
-        if not self.identity.refuses(frame):
+        if not self.local.headers.refuses(frame):
             self._check_epoch(accepted.number, frame.epoch)
         super()._take_background_requests(accepted, frame)
 
     def _check_epoch(self, sender: NodeNumber, sent_in: int) -> None:
         """Check 2.9-epoch for a frame that the node does not reject."""
-        epoch = self.identity.topology.epoch
+        epoch = self.local.topology.epoch
         if sent_in < epoch or epoch == PLANNED_EPOCH:
-            text = f"node {self.identity.number} took what node {sender} sent in {sent_in}"
+            text = f"node {self.local.number} took what node {sender} sent in {sent_in}"
             raise Broken("2.9-epoch", f"{text}, in epoch {epoch}")
 
     def _submit(self, event: Event) -> None:
-        world, here = self._world, self.identity.number
+        world, here = self._world, self.local.number
         if type(event) is PeerRequests:
             self._check_epoch(event.sender, self._frame_epoch)
             for box in (event.writes, event.reads, event.forwards):
@@ -249,17 +250,17 @@ class Accepted:
 class Transport:
     """The streams between one incarnation of a node and all its peers."""
 
-    def __init__(self, host: Host, world: Cluster, identity: NodeIdentity, wire: Wire) -> None:
-        self.incarnation = identity.incarnation
+    def __init__(self, host: Host, world: Cluster, local: LocalMember, wire: Wire) -> None:
+        self.incarnation = local.identity.incarnation
         self.host = host
         self.is_over = False
         self._world = world
         self._network = world.network
-        self._identity = identity
+        self._local = local
         self._wire = wire
         self._diallers: dict[NodeNumber, Dialler] = {}
         self.accepted: dict[NodeNumber, Accepted] = {}
-        self.inbound = CheckedInbound(host, world, identity, wire)
+        self.inbound = CheckedInbound(host, world, local, wire)
 
     def close(self) -> None:
         """Close all streams as the incarnation ends. Peers notice unless the link is cut."""
@@ -309,7 +310,7 @@ class Transport:
         if there is None:
             return
         way = self._network.way(self.host.slot, there.host.slot)
-        stream = Stream(self._identity.number, number, self, there, way)
+        stream = Stream(self._local.number, number, self, there, way)
         dialler.stream = dialler.peer.link.stream = stream
         dialler.dialled_us = self._now
         self._transmit(stream, 0, there.on_hello, stream, dialler.peer.hello())
@@ -428,13 +429,13 @@ class Transport:
         lack acknowledged writes, and all its partitions must become unproven. Catching up then
         also makes up for the incarnations that preceded the lost one.
         """
-        identity, incarnation, disk = self._identity, self.host.incarnation, self.host.disk
+        local, incarnation, disk = self._local, self.host.incarnation, self.host.disk
         is_news = hello.known_incarnation not in (0, *disk.incarnations)
         if is_news and incarnation is not None:
             disk.incarnations += (hello.known_incarnation, *hello.known_earlier)
             proofs = incarnation.replica.proofs
             if any(proofs.is_proven(partition) for partition in proofs.owned()):
-                text = f"seed {self._world.seed}: node {identity.number} was told of another life"
+                text = f"seed {self._world.seed}: node {local.number} was told of another life"
                 raise Broken("5-lost-life-is-doubted", f"{text} of its own, and counts")
 
     def probe(self, address: str, node: str, done: Callable[[int], None]) -> None:
@@ -455,7 +456,7 @@ class Transport:
         """Encode a link's requests, and send them on its stream."""
         for message in messages:
             if type(message) is MemberStatus:
-                self._world.votes.on_status(self._identity.number, message)
+                self._world.votes.on_status(self._local.number, message)
         for batch in batches(messages, self._world.limits):
             if unheld := self._unheld(stream.way.there, batch.messages):
                 is_once = any(map(_is_first_attempt, unheld))
@@ -470,7 +471,7 @@ class Transport:
         ]
         if not any(sent):
             return
-        votes, number, incarnation = self._world.votes, self._identity.number, self.host.incarnation
+        votes, number, incarnation = self._world.votes, self._local.number, self.host.incarnation
         votes.on_ballots(number, sent)
         own = incarnation.rebalancer.view.statuses.get(number) if incarnation is not None else None
         is_proposing = any(
@@ -535,7 +536,7 @@ class Transport:
     def on_request_frame(self, stream: Stream, is_bulk: bool, data: bytes) -> None:
         """Pass a frame on an accepted stream to the real link."""
         if (accepted := self._accepted_of(stream)) is not None:
-            self._world.note_frame(stream.source, self._identity.number, data)
+            self._world.note_frame(stream.source, self._local.number, data)
             try:
                 self.inbound.take_frame(accepted.links[is_bulk], data)
             except TopologyNotDurable:
@@ -544,7 +545,7 @@ class Transport:
     def on_reply_frame(self, stream: Stream, data: bytes) -> None:
         """Pass a frame on a dialled stream to the real link."""
         if (peer := self._peer_of(stream)) is not None:
-            self._world.note_frame(peer.number, self._identity.number, data)
+            self._world.note_frame(peer.number, self._local.number, data)
             try:
                 peer.on_frame(data)
             except TopologyNotDurable:
@@ -582,8 +583,8 @@ class Transport:
 
     def _is_progress_known_to(self, other: Transport) -> bool:
         """Return whether a peer has this node's durable turn, which only encoded frames carry."""
-        known = other._identity.peer_progress.turns.get(self.incarnation)
-        return known == self._identity._replica.durable_turn
+        known = other._local.peers.progress.turns.get(self.incarnation)
+        return known == self._local._replica.durable_turn
 
     def _round_trips(self, beats: list[tuple[Peer, Stream, int]], header: Header) -> None:
         """Complete heartbeat round trips over fault-free links, without encoding them."""
@@ -601,15 +602,15 @@ class Transport:
                 frame = self._beat_frame(peer, number)
                 there.host.take(there, there.on_request_frame, stream, False, frame)
                 continue
-            self._identity.observe(answer.hlc)
+            self._local.headers.observe(answer.hlc)
             self._world.note_beat(stream.source, stream.target, number)
-            agreed_ms = there._identity.skews.agreed_times(there._now)
+            agreed_ms = there._local.node.skews.agreed_times(there._now)
             peer.on_heartbeat(there.host.wall_ms, number, agreed_ms)
 
     def on_plain_beat(self, accepted: Accepted, header: Header) -> Header:
         """Handle an unencoded heartbeat, and return the header of its reply."""
         accepted.links[0].received_us = self._now
-        self._identity.observe(header.hlc)
+        self._local.headers.observe(header.hlc)
         return self._wire.header()
 
     def _beat_frame(self, peer: Peer, number: int) -> bytes:
@@ -640,7 +641,7 @@ class Transport:
 
     def note_changes(self, changes: list[PeerStateChange]) -> None:
         """Record changes of peer state in the trace and for the checker."""
-        world, here = self._world, self._identity.number
+        world, here = self._world, self._local.number
         for change in changes:
             world.trace("peer", here, change)
             world.changes.append((world.now_us, here, change))

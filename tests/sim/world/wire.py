@@ -15,7 +15,7 @@ from kvnode.core.messages.events import Instant
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import PeerCodec
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.local_member import LocalMember
 from kvproto import peer_pb2
 from tests.support.headers import Header
 
@@ -25,17 +25,17 @@ class Wire:
 
     def __init__(
         self,
-        identity: NodeIdentity,
+        local: LocalMember,
         limits: Limits,
         *,
         cluster_key: bytes,
         now_us: Callable[[], Instant],
     ) -> None:
         validator = Validator(
-            lambda: identity.topology, limits, cluster_key=cluster_key, now_us=now_us
+            lambda: local.topology, limits, cluster_key=cluster_key, now_us=now_us
         )
         self.codec = PeerCodec(validator, now_us)
-        self._identity = identity
+        self._local = local
 
     def header(self) -> Header:
         """Return the header of a frame sent now."""
@@ -44,4 +44,4 @@ class Wire:
 
     def begin(self, *, with_topology: bool = False) -> peer_pb2.PeerFrame:
         """Return a new frame with its header filled in."""
-        return self._identity.begin_frame(with_topology=with_topology)
+        return self._local.headers.begin_frame(with_topology=with_topology)

@@ -21,7 +21,7 @@ from kvnode.core.tasks.failures import JobFailures
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import decode
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
-from kvnode.runtime.peers.identity import TOPOLOGY
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import ReadFailure
 from tests.support.fakes.faulty_engine import FaultyEngine

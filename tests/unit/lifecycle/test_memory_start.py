@@ -10,7 +10,7 @@ from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.changes import NameVoter, changed
 from kvnode.core.settings import Limits
 from kvnode.lifecycle.memory_start import open_memory_store
-from kvnode.runtime.peers.identity import TOPOLOGY
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.storage.data_directory import DataDirectory
 from tests.unit.core.builders import topology
 

@@ -15,6 +15,7 @@ from kvnode.core.ring.topology import FIRST_EPOCH, Consistency, Keyspace
 from kvnode.lifecycle.cluster_key import create, load
 from kvnode.lifecycle.opening import OpenedStore, open_node
 from kvnode.lifecycle.startup import _known_topology
+from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
@@ -27,6 +28,8 @@ from kvnode.storage.rocks import Tuning
 from kvproto import peer_pb2
 from tests.support.core.topologies import born_in_regions
 from tests.support.fakes.faulty_engine import FaultyEngine
+from tests.support.fakes.pump import FakePump
+from tests.support.members import blocking_sync
 from tests.support.stores import flip_bit, newest
 from tests.unit.core.builders import topology
 
@@ -54,13 +57,19 @@ def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> OpenedSto
         folder.close()
 
 
+def member_of(opened: OpenedStore) -> LocalMember:
+    parts = opened.node, opened.identity, opened.peers, opened.engine, FakePump()
+    return LocalMember(*parts, sync=blocking_sync(opened.engine), on_topology=lambda: None)
+
+
 def found(opened: OpenedStore) -> OpenedStore:
     """Send the node the first topology from all its peers, as if the cluster had bootstrapped."""
     founded = replace(opened.node.topology, epoch=FIRST_EPOCH)
+    local = member_of(opened)
     for peer in founded.members[1:]:
         frame = peer_pb2.PeerFrame(topology=encode_topology(founded))
         frame.hello.node = peer.id
-        opened.identity.take(frame)
+        local.headers.take(frame)
     return opened
 
 
@@ -133,7 +142,7 @@ def test_nodes_added_to_cluster_toml_are_ignored_with_an_alarm(
 def test_node_is_isolated_until_it_gets_its_first_topology(tmp_path: Path) -> None:
     for _ in range(2):
         opened = open_in(tmp_path)
-        assert "has not reached n2, n3 and n4 yet" in opened.identity.why_isolated
+        assert "has not reached n2, n3 and n4 yet" in member_of(opened).installer.why_isolated
         opened.engine.close()
 
 
@@ -148,7 +157,7 @@ def test_node_without_data_or_peers_accepts_an_edited_cluster_toml(tmp_path: Pat
 def test_node_that_has_met_peers_rejects_an_edit_of_ownership(tmp_path: Path) -> None:
     """Otherwise the nodes with data and those without would disagree on ownership."""
     opened = found(open_in(tmp_path))
-    opened.identity.on_hello(peer_pb2.Hello(node="n2", incarnation=9, start_number=1))
+    member_of(opened).handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=9, start_number=1))
     opened.engine.close()
     with pytest.raises(ServeError, match="the position of node n4 in the list is 1, and was 4"):
         open_in(tmp_path, replace(BORN, nodes=BORN.nodes[::-1]))
@@ -167,7 +176,9 @@ def test_addresses_and_keyspace_settings_may_be_edited_between_starts(tmp_path: 
 def test_removed_node_refuses_to_start_with_the_reason(tmp_path: Path) -> None:
     opened = found(open_in(tmp_path))
     members = opened.node.topology.members
-    opened.identity.install(encode_topology(opened.node.topology.with_members(members[1:])))
+    member_of(opened).installer.install(
+        encode_topology(opened.node.topology.with_members(members[1:]))
+    )
     opened.engine.close()
     with pytest.raises(ServeError, match=r"^n1 is no longer a member of \w+: .*epoch\) 2$"):
         open_in(tmp_path)

@@ -24,7 +24,7 @@ from kvnode.core.constants import TURN_GAP_MS_MOST
 from kvnode.core.jobs.antientropy.schedule import ExchangeSchedule
 from kvnode.core.messages.events import PeerClock
 from kvnode.runtime.clock import now_us, wall_ms
-from kvnode.runtime.peers.identity import TOPOLOGY
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.pump import Pump
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ServeError
 from kvnode.runtime.topology_codec import encode_topology
@@ -93,7 +93,7 @@ async def test_a_node_serves_and_a_clean_stop_leaves_everything_on_the_disk(tmp_
     async with cluster.node() as node:
         assert node.server.readiness.state == "up"
         assert (await get(node, b"k")).value == b"v"
-        assert node.server.identity.start_number == 2
+        assert node.server.local.identity.start_number == 2
 
 
 async def test_nodes_find_one_another_and_replicate(tmp_path: Path) -> None:
@@ -346,7 +346,7 @@ async def test_installed_topology_survives_a_restart(tmp_path: Path) -> None:
     async with cluster.node() as node:
         known = node.server.node.topology
         newer = known.with_members(known.members)
-        node.server.identity.install(encode_topology(newer))
+        node.server.local.installer.install(encode_topology(newer))
         assert node.server.node.topology.epoch == 2
     async with cluster.node() as node:
         assert node.server.node.topology == newer

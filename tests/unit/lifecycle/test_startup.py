@@ -15,7 +15,7 @@ from kvnode.core.replica.paxos_marks import Marks, marks_key
 from kvnode.core.settings import Limits
 from kvnode.core.versions.paxos_note import NO_BALLOT, make_ballot
 from kvnode.lifecycle.startup import StartOptions, start_incarnation
-from kvnode.runtime.peers.identity import TOPOLOGY
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
 from tests.support.fakes.faulty_engine import FaultyEngine

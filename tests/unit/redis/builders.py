@@ -118,7 +118,7 @@ class RedisSite(Site):
             self.gate.passwords._nobody = PASSWORD_HASH
         auto_sync(self)
         self.validator._topology = lambda: self.node.topology
-        self.pump._on_decided = self.identity.on_decided
+        self.pump._on_decided = self.local.installer.on_decided
         self.node.proposer._encode = lambda each: encode_topology(each).SerializeToString()
         self.unauthenticated = Unauthenticated()
         self.redis = RedisService(

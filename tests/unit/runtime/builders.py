@@ -20,13 +20,12 @@ from kvnode.core.messages.scans import ListResult
 from kvnode.core.node import Node
 from kvnode.core.replica.hints import Hints
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.ring.topology import Keyspace, NodeId, Topology
+from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import server_options
 from kvnode.runtime.peers.codec import PeerCodec
-from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.inbound import InboundLinks
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.pump import Pump, now_us
@@ -35,6 +34,7 @@ from kvnode.storage.port import Position
 from kvproto import peer_pb2
 from kvproto.traces import Trace, extract
 from tests.support.fakes.faulty_engine import FaultyEngine
+from tests.support.members import start_member
 from tests.support.processes.nodes import free_base
 from tests.unit.core.builders import CLUSTER_KEY, NOW, topology
 
@@ -165,15 +165,20 @@ class Site(Driven):
         self.limits = Limits(**limits)
         self.validator = validator(self.node.topology, now=now_us(), **limits)
         self.validator.now_us = now_us
-        self.identity = NodeIdentity(self.node, NodeId("n1"), self.engine, ACTOR)
-        self.identity.start_incarnation()
-        self.identity.pump = self.pump
+        self.local = start_member(
+            self.node, self.engine, ACTOR, pump=self.pump, on_topology=self._on_topology
+        )
+        self.broadcasts_topology = False
         self.codec = PeerCodec(self.validator, now_us)
         self.clients = ClientService(self.node, self.validator, self.pump, self.limits)
-        self.peers = InboundLinks(self.identity, self.codec, self.pump, self.limits)
+        self.peers = InboundLinks(self.local, self.codec, self.pump, self.limits)
         self.peer_service = PeerService(self.peers, self.pump)
         self.post.services = (self.clients, self.peers)
         self._create_server()
+
+    def _on_topology(self) -> None:
+        if self.broadcasts_topology:
+            self.peers.broadcast_topology()
 
     def _create_server(self) -> None:
         self.port = free_base(1)

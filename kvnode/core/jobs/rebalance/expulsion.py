@@ -5,7 +5,8 @@ could bring an older value back. A cache writes a tombstone for every eviction, 
 would fill its nodes. The members therefore agree, by a topology change, that the data of the absent
 member is void. Purging then skips it (`Topology.active_members`).
 
-A node that learns of its own expulsion restarts, which empties it (kvnode.runtime.peers.identity).
+A node that learns of its own expulsion restarts, which empties it
+(kvnode.runtime.peers.topology_installer).
 The new process registers its store id as after any restart, and that change readmits it.
 
 Invariants:

@@ -76,4 +76,4 @@ def who_decided_is_lost_and_only_the_removed_one_has_heard(cluster: Cluster) -> 
 
 
 def is_ahead(cluster: Cluster, host: Host) -> bool:
-    return host.identity is not None and host.identity.topology == cluster.topology
+    return host.local is not None and host.local.topology == cluster.topology

@@ -14,7 +14,7 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
 from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState
 from kvnode.core.versions.types.header import Header
-from kvnode.runtime.peers.identity import TOPOLOGY
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine

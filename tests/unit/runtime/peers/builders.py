@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.core.messages.events import Instant, PeerMessage
-from kvnode.core.ring.topology import NodeId, Topology
+from kvnode.core.ring.topology import Topology
 from kvnode.runtime.peers.codec import PeerCodec, parse_frame
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.local_member import LocalMember
 from kvproto import peer_pb2
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.headers import Header, new_frame
+from tests.support.members import start_member
 from tests.unit.core.builders import NOW, topology
 from tests.unit.runtime.builders import Site, Talk, node, turns, validator
 
@@ -27,11 +28,9 @@ def sent(*messages: PeerMessage, now: Instant = NOW) -> peer_pb2.PeerFrame:
 
 def start(
     engine: FaultyEngine, incarnation: int = 11, *, name: str = "n1", **how: Any
-) -> NodeIdentity:
+) -> LocalMember:
     """Start an incarnation of a node, n1 by default, on a store."""
-    identity = NodeIdentity(node(number=int(name[1:])), NodeId(name), engine, incarnation, **how)
-    identity.start_incarnation()
-    return identity
+    return start_member(node(number=int(name[1:])), engine, incarnation, **how)
 
 
 def newer(epochs: int = 1) -> Topology:

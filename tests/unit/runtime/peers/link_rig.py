@@ -23,7 +23,6 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers, server_options
 from kvnode.runtime.peers.codec import PeerCodec, parse_frame
-from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import Peer
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.transport import StreamTransport
@@ -33,6 +32,7 @@ from kvproto.status import Code, StreamEnded
 from tests.support.core.topologies import born_in_regions
 from tests.support.fakes.pump import FakePump
 from tests.support.headers import Header, new_frame
+from tests.support.members import start_member
 from tests.support.processes.nodes import free_base
 from tests.unit.core.builders import KEY, topology
 from tests.unit.runtime.builders import Driven, turns, validator
@@ -145,13 +145,20 @@ class Rig:
         self.limits = self.driven.node.limits
         self.events = FakePump()
         self.events.latches = self.driven.node.latches
-        self.identity = NodeIdentity(self.driven.node, NodeId("n1"), self.driven.engine, 11)
-        self.identity.start_incarnation()
+        self.local = start_member(
+            self.driven.node,
+            self.driven.engine,
+            pump=self.driven.pump,
+            on_topology=self._on_topology,
+        )
         self.other = OtherNode(self.port, self.cluster)
         if is_remote:
             self.other.hello.feature_level = FeatureLevel.REGIONS
         self.replies: list[PeerMessage] = []
         self.tasks = asyncio.TaskGroup()
+
+    def _on_topology(self) -> None:
+        self.links.follow(self.local.topology)
 
     async def __aenter__(self) -> Rig:
         if self.starts:
@@ -159,7 +166,7 @@ class Rig:
         await self.tasks.__aenter__()
         codec = PeerCodec(validator(self.cluster), now_us)
         self.links = Links(
-            self.identity,
+            self.local,
             codec,
             self.events,
             self.limits,

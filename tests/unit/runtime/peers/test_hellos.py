@@ -31,13 +31,15 @@ def test_backoff_is_cut_short_once_the_node_has_joined(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transport, "_OUTSIDE_S", 3_600.0)
-    peer = Mock(limits=Limits(), identity=Mock(is_outside=True), is_dropped=False, dials=0)
+    peer = Mock(
+        limits=Limits(), local=Mock(installer=Mock(is_outside=True)), is_dropped=False, dials=0
+    )
     peer.addresses = lambda: ["n2:7001"]
     main = link.Link(peer, link.LINK)
 
     async def dial(*_: object, **__: object) -> None:
         peer.dials += 1
-        peer.is_dropped, peer.identity.is_outside = peer.dials == 2, peer.dials < 2
+        peer.is_dropped, peer.local.installer.is_outside = peer.dials == 2, peer.dials < 2
         asyncio.get_running_loop().call_soon(main.redial)  # it has joined
         raise StreamEnded(Code.UNAVAILABLE, "nobody")
 
@@ -117,7 +119,6 @@ async def test_next_hello_carries_the_topology_to_an_outdated_peer_that_supports
 async def test_permanent_rejection_stops_the_node_with_its_reason() -> None:
     async with Rig() as rig:
         no = peer_pb2.Hello(node="n2", refused=True, final=True, reason="n1 lives elsewhere")
-        rig.identity.pump = rig.driven.pump
         rig.other.hello = no
         with pytest.raises(ServeError, match="n1 lives elsewhere"):
             await rig.driven.pump.failed
@@ -126,13 +127,13 @@ async def test_permanent_rejection_stops_the_node_with_its_reason() -> None:
 async def test_a_copy_that_answers_at_a_peers_address_is_not_linked_with() -> None:
     async with Rig(starts=False) as rig:
         known = peer_pb2.Hello(node="n2", incarnation=9, start_number=5, place="a" * 32)
-        rig.identity.on_hello(known)
+        rig.local.handshaker.on_hello(known)
         rig.other.hello.place = "b" * 32
         await rig.other.server.start()
         for _ in range(3):
             await rig.other.dialled.get()
         assert not rig.peer.is_up
-        assert rig.identity.known("n2") == (5, 9)
+        assert rig.local.peers.newest("n2")[:2] == (5, 9)
 
 
 async def test_another_node_at_the_address_is_not_linked_with() -> None:
@@ -150,7 +151,6 @@ async def test_a_newer_topology_in_a_hello_is_followed_and_who_left_is_dialled_n
         alone = rig.cluster.with_members([rig.cluster.members[0]])
         frame = new_frame(rig.other.header)
         frame.topology.CopyFrom(encode_topology(alone))
-        rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
         await rig.other.write("Link", frame.SerializeToString())
         await rig.events.next(PeerDown)
         assert rig.links.peers == {}
@@ -161,9 +161,8 @@ async def test_a_topology_that_arrives_after_the_stop_opens_no_link() -> None:
     """The node waits for the tasks of its links before it exits."""
     async with Rig() as rig:
         await rig.up()
-        rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
         rig.links.stop()
-        rig.identity.install(encode_topology(replace(rig.cluster, epoch=9)))
+        rig.local.installer.install(encode_topology(replace(rig.cluster, epoch=9)))
         assert rig.links.peers == {}
 
 
@@ -186,8 +185,7 @@ async def test_the_link_to_an_old_version_ends_when_conditional_writes_are_enabl
     async with Rig() as rig:
         await rig.up()
         enabled = replace(rig.cluster, epoch=9, has_conditional_writes=True)
-        rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
-        rig.identity.install(encode_topology(enabled))
+        rig.local.installer.install(encode_topology(enabled))
         assert not rig.peer.is_up
         while "peer_refused peer=n2" not in caplog.text:
             await rig.other.dialled.get()

@@ -13,16 +13,20 @@ from kvnode.core.base.batch import Family
 from kvnode.core.messages.background import BackgroundRequests, KeysUsed
 from kvnode.core.messages.events import TopologyChanged
 from kvnode.core.ring.features import CURRENT_LEVEL, FeatureLevel
-from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId
+from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.runtime.peers.codec import BadFrame
-from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, level_of
 from kvnode.runtime.peers.incarnations import Incarnation
+from kvnode.runtime.peers.known_peers import KnownPeers
+from kvnode.runtime.peers.local_member import LocalMember
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
+from kvnode.runtime.peers.version_gate import level_of
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
 from kvproto import kv_pb2, peer_pb2
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.pump import FakePump
+from tests.support.members import start_member
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node, turns
 from tests.unit.runtime.peers.builders import newer, start
@@ -30,41 +34,41 @@ from tests.unit.runtime.peers.builders import newer, start
 pytestmark = pytest.mark.slow
 
 
-def is_proven(identity: NodeIdentity) -> bool:
-    return identity._node.replica.is_proven
+def is_proven(local: LocalMember) -> bool:
+    return local.node.replica.is_proven
 
 
-def meet(one: NodeIdentity, other: NodeIdentity) -> None:
+def meet(one: LocalMember, other: LocalMember) -> None:
     """Exchange hellos between two nodes."""
-    reported = one.hello(other.id)
-    answered = other.hello(one.id)
-    other.on_hello(reported)
-    one.on_hello(answered)
+    reported = one.handshaker.hello(other.id)
+    answered = other.handshaker.hello(one.id)
+    other.handshaker.on_hello(reported)
+    one.handshaker.on_hello(answered)
 
 
 def test_every_start_has_the_next_number() -> None:
     engine = FaultyEngine()
-    assert [start(engine, life).start_number for life in (11, 12, 13)] == [1, 2, 3]
+    assert [start(engine, life).identity.start_number for life in (11, 12, 13)] == [1, 2, 3]
 
 
 def test_a_start_is_durable_before_anything_is_issued() -> None:
     engine = FaultyEngine()
     start(engine)
     engine.crash()
-    assert start(engine, 12).start_number == 2
+    assert start(engine, 12).identity.start_number == 2
 
 
 def test_hello_has_the_senders_incarnation_and_the_one_it_knows_of_the_peer() -> None:
     one, other = start(FaultyEngine(), 11), start(FaultyEngine(), 22, name="n2")
     meet(one, other)
-    hello = one.hello("n2")
+    hello = one.handshaker.hello("n2")
     assert (hello.node, hello.incarnation, hello.start_number) == ("n1", 11, 1)
     assert (hello.known_start, hello.known_incarnation) == (1, 22)
     assert abs(hello.wall_ms - wall_ms()) < 10_000
 
 
 def test_hello_to_an_unknown_peer_has_no_known_incarnation() -> None:
-    hello = start(FaultyEngine()).hello("n3")
+    hello = start(FaultyEngine()).handshaker.hello("n3")
     assert (hello.known_start, hello.known_incarnation) == (0, 0)
 
 
@@ -72,17 +76,17 @@ def test_peer_incarnations_survive_a_restart() -> None:
     engine = FaultyEngine()
     meet(start(engine), start(FaultyEngine(), 22, name="n2"))
     engine.flush()
-    assert start(engine, 12).known("n2") == (1, 22)
+    assert start(engine, 12).peers.newest("n2")[:2] == (1, 22)
 
 
 def test_ordinary_restart_keeps_the_node_proven() -> None:
     engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     for life in (11, 12, 13):
-        identity = start(engine, life)
-        meet(identity, other)
-        meet(identity, other)
-        assert is_proven(identity)
-        assert other.known("n1") == (identity.start_number, life)
+        local = start(engine, life)
+        meet(local, other)
+        meet(local, other)
+        assert is_proven(local)
+        assert other.peers.newest("n1")[:2] == (local.identity.start_number, life)
 
 
 def test_wiped_store_is_detected_by_the_first_peer_that_knew_the_node() -> None:
@@ -91,7 +95,7 @@ def test_wiped_store_is_detected_by_the_first_peer_that_knew_the_node() -> None:
     wiped = start(FaultyEngine(), 12)
     meet(wiped, other)
     assert not is_proven(wiped)
-    assert wiped.start_number == 2
+    assert wiped.identity.start_number == 2
 
 
 def test_restored_store_is_detected_and_continues_from_the_known_start_number() -> None:
@@ -104,9 +108,9 @@ def test_restored_store_is_detected_and_continues_from_the_known_start_number() 
     restored = start(engine, 15)
     meet(restored, other)
     assert not is_proven(restored)
-    assert restored.start_number == 5
+    assert restored.identity.start_number == 5
     meet(restored, other)
-    assert other.known("n1") == (5, 15)
+    assert other.peers.newest("n1")[:2] == (5, 15)
 
 
 def test_old_store_with_a_higher_start_number_is_still_detected() -> None:
@@ -118,8 +122,8 @@ def test_old_store_with_a_higher_start_number_is_still_detected() -> None:
     starts = [start(engine, life) for life in (13, 14, 15, 16)]
     meet(starts[-1], other)
     assert not is_proven(starts[-1])
-    assert starts[-1].start_number == 4
-    assert other.known("n1") == (4, 16)
+    assert starts[-1].identity.start_number == 4
+    assert other.peers.newest("n1")[:2] == (4, 16)
 
 
 def test_node_becomes_unproven_if_a_copy_ran_while_it_was_down() -> None:
@@ -138,11 +142,11 @@ def test_start_number_is_raised_only_after_the_peer_has_accepted_the_node() -> N
     other = start(FaultyEngine(), 22, name="n2")
     meet(start(FaultyEngine(), 11), other)
     back = start(FaultyEngine(), 12)
-    back.on_hello(other.hello("n1"), is_answer=False)
+    back.handshaker.on_hello(other.handshaker.hello("n1"), is_answer=False)
     assert not is_proven(back)
-    assert back.start_number == 1
-    back.on_hello(other.hello("n1"))
-    assert back.start_number == 2
+    assert back.identity.start_number == 1
+    back.handshaker.on_hello(other.handshaker.hello("n1"))
+    assert back.identity.start_number == 2
 
 
 def test_unknown_incarnation_reported_by_several_peers_is_handled_once() -> None:
@@ -152,17 +156,17 @@ def test_unknown_incarnation_reported_by_several_peers_is_handled_once() -> None
     engine = FaultyEngine()
     wiped = start(engine, 12)
     meet(wiped, others[0])
-    doubts = wiped._node.replica.proofs._generation
+    doubts = wiped.node.replica.proofs._generation
     meet(wiped, others[1])
-    assert wiped._node.replica.proofs._generation == doubts
+    assert wiped.node.replica.proofs._generation == doubts
     again = start(engine, 13)
     for other in others:
         meet(again, other)
     assert is_proven(again)
 
 
-def journal_id(identity: NodeIdentity) -> int:
-    return identity._node.replica.journal.origin.journal_id
+def journal_id(local: LocalMember) -> int:
+    return local.node.replica.journal.origin.journal_id
 
 
 def test_store_keeps_its_new_id_when_a_peer_reports_an_earlier_run_of_the_same_rollback() -> None:
@@ -178,11 +182,11 @@ def test_store_keeps_its_new_id_when_a_peer_reports_an_earlier_run_of_the_same_r
     assert journal_id(restored) == 14
 
     again = start(engine, 15)
-    before, losses = journal_id(again), again._node.replica.losses
+    before, losses = journal_id(again), again.node.replica.losses
     meet(again, behind)
 
     assert journal_id(again) == before != 15
-    assert again._node.replica.losses == losses
+    assert again.node.replica.losses == losses
 
 
 def test_store_takes_a_new_id_for_a_run_with_a_low_start_number_after_its_recovery() -> None:
@@ -209,10 +213,10 @@ def test_start_record_of_an_older_version_is_understood() -> None:
     engine, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     meet(start(engine, 11), other)
     engine.spaces.families[Family.META][b"start"] = struct.pack("<QQ", 1, 11)
-    identity = start(engine, 12)
-    meet(identity, other)
-    assert is_proven(identity)
-    assert identity.start_number == 2
+    local = start(engine, 12)
+    meet(local, other)
+    assert is_proven(local)
+    assert local.identity.start_number == 2
 
 
 def test_unproven_mark_of_a_restored_store_is_stored() -> None:
@@ -224,9 +228,9 @@ def test_unproven_mark_of_a_restored_store_is_stored() -> None:
 
 def test_peers_older_incarnation_does_not_replace_its_newer_one() -> None:
     one = start(FaultyEngine())
-    one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
-    one.on_hello(peer_pb2.Hello(node="n2", incarnation=33, start_number=4))
-    assert one.known("n2") == (9, 22)
+    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
+    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=33, start_number=4))
+    assert one.peers.newest("n2")[:2] == (9, 22)
 
 
 def test_peers_remember_an_incarnations_place_and_start_time() -> None:
@@ -234,9 +238,9 @@ def test_peers_remember_an_incarnations_place_and_start_time() -> None:
     one = start(FaultyEngine(), 11, place=place)
     meet(one, start(engine, 22, name="n2"))
     engine.flush()
-    remembered = start(engine, 23, name="n2").known_incarnation("n1")
-    assert remembered == Incarnation(1, 11, one.claimed_ms, place)
-    assert abs(one.claimed_ms - wall_ms()) < 10_000
+    remembered = start(engine, 23, name="n2").peers.newest("n1")
+    assert remembered == Incarnation(1, 11, one.identity.claimed_ms, place)
+    assert abs(one.identity.claimed_ms - wall_ms()) < 10_000
 
 
 def test_incarnation_started_with_restored_replaces_the_known_one() -> None:
@@ -247,51 +251,49 @@ def test_incarnation_started_with_restored_replaces_the_known_one() -> None:
     restored = start(FaultyEngine(), 14, place="b" * 32, is_restored=True)
     meet(restored, other)
     assert not is_proven(restored)
-    assert restored.start_number == 4
-    assert other.known_incarnation("n1") == Incarnation(4, 14, restored.claimed_ms, "b" * 32)
+    assert restored.identity.start_number == 4
+    assert other.peers.newest("n1") == Incarnation(4, 14, restored.identity.claimed_ms, "b" * 32)
 
 
 def test_rejected_incarnation_restores_its_start_number_and_stops() -> None:
     """Otherwise a copy that a supervisor keeps restarting would overtake the original."""
     engine = FaultyEngine()
     for life in (11, 12, 13, 14):
-        identity, pump = start(engine, life), FakePump()
-        identity.pump = pump
-        assert identity.start_number == 1
-        identity.on_rejected_permanently("n1 is held by another")
+        pump = FakePump()
+        local = start(engine, life, pump=pump)
+        assert local.identity.start_number == 1
+        local.handshaker.on_rejected_permanently("n1 is held by another")
         assert [str(exc) for exc in pump.failures] == ["n1 is held by another"]
         engine.crash()
     start(engine, 15)
-    assert start(engine, 16).start_number == 2
+    assert start(engine, 16).identity.start_number == 2
 
 
 def test_a_hello_that_arrives_after_the_rejection_leaves_the_start_number_restored() -> None:
     copy, other = FaultyEngine(), start(FaultyEngine(), 22, name="n2")
     meet(start(FaultyEngine(), 11), other)
     rejected = start(copy, 12)
-    rejected.pump = FakePump()
-    rejected.on_rejected_permanently("n1 is held by another")
-    rejected.on_hello(other.hello("n1"), is_answer=False)
-    assert start(copy, 13).start_number == 1
+    rejected.handshaker.on_rejected_permanently("n1 is held by another")
+    rejected.handshaker.on_hello(other.handshaker.hello("n1"), is_answer=False)
+    assert start(copy, 13).identity.start_number == 1
 
 
 def test_a_restored_node_learns_that_it_is_older_although_the_first_response_is_lost() -> None:
     other = start(FaultyEngine(), 22, name="n2")
     meet(start(FaultyEngine(), 11), other)
     restored = start(FaultyEngine(), 12, is_restored=True)
-    other.on_hello(restored.hello("n2"), is_answer=False)
+    other.handshaker.on_hello(restored.handshaker.hello("n2"), is_answer=False)
     assert is_proven(restored)
     meet(restored, other)
     assert not is_proven(restored)
-    assert other.known("n1") == (restored.start_number, 12)
+    assert other.peers.newest("n1")[:2] == (restored.identity.start_number, 12)
 
 
 def test_rejection_reports_a_start_number_that_could_not_be_restored() -> None:
     engine, pump = FaultyEngine(), FakePump()
-    identity = start(engine)
-    identity.pump = pump
+    local = start(engine, pump=pump)
     engine.faults.is_full = True
-    identity.on_rejected_permanently("no")
+    local.handshaker.on_rejected_permanently("no")
     assert "could not be set back, and stays 1" in str(pump.failures[0])
 
 
@@ -308,13 +310,13 @@ def test_retried_write_does_not_overwrite_a_newer_incarnation() -> None:
     retries: list[Callable[[], None]] = []
     one = start(engine, later=lambda _, act: retries.append(act))
     engine.faults.is_stalled = True
-    one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=1))
+    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=1))
     engine.faults.is_stalled = False
-    one.on_hello(peer_pb2.Hello(node="n2", incarnation=23, start_number=2))
+    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=23, start_number=2))
     for retry in retries:
         retry()
     engine.flush()
-    assert start(engine, 12).known("n2") == (2, 23)
+    assert start(engine, 12).peers.newest("n2")[:2] == (2, 23)
 
 
 @pytest.mark.parametrize("fault", ["is_stalled", "is_full"])
@@ -322,28 +324,26 @@ async def test_peer_incarnation_is_stored_once_the_store_accepts_writes(fault: s
     engine = FaultyEngine()
     one = start(engine)
     setattr(engine.faults, fault, True)
-    one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
+    one.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
     setattr(engine.faults, fault, False)
     before = engine.written
     while engine.written == before:
         await turns()
-    assert start(engine, 12).known("n2") == (9, 22)
+    assert start(engine, 12).peers.newest("n2")[:2] == (9, 22)
 
 
-def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFrame:
-    frame = identity.begin_frame(with_topology=False)
+def framed(message: kv_pb2.Topology, local: LocalMember) -> peer_pb2.PeerFrame:
+    frame = local.headers.begin_frame(with_topology=False)
     frame.topology.CopyFrom(message)
     return frame
 
 
 def test_newer_topology_is_stored_durably_and_applied() -> None:
     engine, pump = FaultyEngine(), FakePump()
-    identity = start(engine)
     followed: list[int] = []
-    identity.pump = pump
-    identity.follow = lambda: followed.append(identity.topology.epoch)
-    identity.take(framed(encode_topology(newer(2)), identity))
-    assert identity.topology == newer(2)
+    local = start(engine, pump=pump, on_topology=lambda: followed.append(local.topology.epoch))
+    local.headers.take(framed(encode_topology(newer(2)), local))
+    assert local.topology == newer(2)
     assert followed == [3]
     assert pump.all == [TopologyChanged(newer(2))]
     engine.crash()
@@ -352,9 +352,9 @@ def test_newer_topology_is_stored_durably_and_applied() -> None:
 
 
 def test_a_topology_that_is_not_newer_changes_nothing() -> None:
-    identity = start(FaultyEngine())
-    identity.take(framed(encode_topology(topology(5)), identity))
-    assert identity.topology == topology()
+    local = start(FaultyEngine())
+    local.headers.take(framed(encode_topology(topology(5)), local))
+    assert local.topology == topology()
 
 
 def spoil_cluster(message: kv_pb2.Topology) -> None:
@@ -375,84 +375,84 @@ def spoil_members(message: kv_pb2.Topology) -> None:
 def test_invalid_topology_is_a_bad_frame(
     spoil: Callable[[kv_pb2.Topology], None],
 ) -> None:
-    identity, message = start(FaultyEngine()), encode_topology(newer())
+    local, message = start(FaultyEngine()), encode_topology(newer())
     spoil(message)
     with pytest.raises(BadFrame):
-        identity.take(framed(message, identity))
-    assert identity.topology == topology()
+        local.headers.take(framed(message, local))
+    assert local.topology == topology()
 
 
 def test_a_topology_that_cannot_be_stored_now_is_taken_when_it_comes_again() -> None:
     engine = FaultyEngine()
-    identity = start(engine)
-    frame = framed(encode_topology(newer()), identity)
+    local = start(engine)
+    frame = framed(encode_topology(newer()), local)
     engine.faults.is_stalled = True
-    identity.take(frame)
-    assert identity.topology == topology()
+    local.headers.take(frame)
+    assert local.topology == topology()
     engine.faults.is_stalled = False
-    identity.take(frame)
-    assert identity.topology == newer()
+    local.headers.take(frame)
+    assert local.topology == newer()
 
 
 def test_install_rejects_a_topology_that_is_not_newer() -> None:
     with pytest.raises(ValueError, match=r"\(epoch 1\) is not newer"):
-        start(FaultyEngine()).install(encode_topology(topology()))
+        start(FaultyEngine()).installer.install(encode_topology(topology()))
 
 
 def test_the_header_says_cluster_epoch_and_clock() -> None:
-    identity = start(FaultyEngine())
+    local = start(FaultyEngine())
     ahead = (wall_ms() + 5_000) << 16
-    identity.take(peer_pb2.PeerFrame(hlc=ahead))
-    frame = identity.begin_frame(with_topology=False)
+    local.headers.take(peer_pb2.PeerFrame(hlc=ahead))
+    frame = local.headers.begin_frame(with_topology=False)
     assert (frame.cluster, frame.epoch) == (b"c" * 16, 1)
     assert frame.hlc >= ahead
 
 
 def test_peer_cannot_advance_the_clock_beyond_the_allowed_skew() -> None:
-    identity = start(FaultyEngine())
-    identity.take(peer_pb2.PeerFrame(hlc=(wall_ms() + 3_600_000) << 16))
-    assert identity.begin_frame(with_topology=False).hlc >> 16 < wall_ms() + 61_000
+    local = start(FaultyEngine())
+    local.headers.take(peer_pb2.PeerFrame(hlc=(wall_ms() + 3_600_000) << 16))
+    assert local.headers.begin_frame(with_topology=False).hlc >> 16 < wall_ms() + 61_000
 
 
 def test_a_report_of_used_keys_is_accepted_from_an_older_epoch() -> None:
-    identity = start(FaultyEngine())
+    local = start(FaultyEngine())
     frame, event = (
-        identity.begin_frame(with_topology=False),
+        local.headers.begin_frame(with_topology=False),
         BackgroundRequests(2, [KeysUsed((7,))]),
     )
     frame.epoch -= 1
-    assert identity.reject_stale(frame, event) == []
+    assert local.headers.reject_stale(frame, event) == []
     assert event.requests == [KeysUsed((7,))]
 
 
-def new(name: str = "n1", **how: Any) -> NodeIdentity:
+def new(name: str = "n1", **how: Any) -> LocalMember:
     """Start a node on an empty store, with a cluster.toml of three nodes."""
     planned = node(replace(topology(), epoch=PLANNED_EPOCH), number=int(name[1:]))
-    identity = NodeIdentity(planned, NodeId(name), FaultyEngine(), int(name[1:]), **how)
-    identity.start_incarnation()
-    identity.pump = FakePump()
-    return identity
+    return start_member(planned, FaultyEngine(), int(name[1:]), **how)
 
 
-def link(one: NodeIdentity, other: NodeIdentity) -> None:
+def link(one: LocalMember, other: LocalMember) -> None:
     """Exchange hellos, including the topology that the response carries."""
-    reported, answer = one.begin_frame(with_topology=False), other.begin_frame(with_topology=False)
-    reported.hello.CopyFrom(one.hello(other.id))
-    if other.is_older(reported):
+    reported, answer = (
+        one.headers.begin_frame(with_topology=False),
+        other.headers.begin_frame(with_topology=False),
+    )
+    reported.hello.CopyFrom(one.handshaker.hello(other.id))
+    if other.headers.is_older(reported):
         answer.topology.CopyFrom(encode_topology(other.topology))
-    other.take(reported)
-    other.on_linked(reported)
-    answer.hello.CopyFrom(other.hello(one.id))
-    one.take(answer)
-    one.on_linked(answer)
+    other.headers.take(reported)
+    other.handshaker.on_linked(reported)
+    answer.hello.CopyFrom(other.handshaker.hello(one.id))
+    one.headers.take(answer)
+    one.handshaker.on_linked(answer)
 
 
 def test_new_nodes_bootstrap_once_all_have_met() -> None:
     one, two, three = new("n1"), new("n2"), new("n3")
     link(one, two)
-    assert (one.topology.epoch, "n3" in one.why_isolated) == (0, True)
+    assert (one.topology.epoch, "n3" in one.installer.why_isolated) == (0, True)
     link(one, three)
-    assert (one.topology, one.why_isolated) == (topology(), "")
+    assert (one.topology, one.installer.why_isolated) == (topology(), "")
     link(two, three)
     link(two, one)
     assert two.topology == topology()
@@ -461,10 +461,10 @@ def test_new_nodes_bootstrap_once_all_have_met() -> None:
 def test_late_bootstrap_timeout_does_not_reinstall_the_first_topology() -> None:
     waiting: list[Callable[[], None]] = []
     one = new(later=lambda _, act: waiting.append(act))
-    one.start_bootstrap()
+    one.installer.start_bootstrap()
     link(one, new("n2"))
     link(one, new("n3"))
-    one.install(encode_topology(newer()))
+    one.installer.install(encode_topology(newer()))
     (waited,) = waiting
     waited()
     assert one.topology == newer()
@@ -474,7 +474,7 @@ def test_bootstrapped_topology_is_durable() -> None:
     one, two, three = new("n1"), new("n2"), new("n3")
     link(one, two)
     link(one, three)
-    engine = one._engine
+    engine = one.installer._engine
     assert isinstance(engine, FaultyEngine)
     engine.crash()
     assert engine.multi_get(Family.META, [TOPOLOGY]) == [
@@ -485,7 +485,7 @@ def test_bootstrapped_topology_is_durable() -> None:
 def test_bootstrap_is_retried_after_a_full_disk() -> None:
     retries: list[Callable[[], None]] = []
     one = new(later=lambda _, act: retries.append(act))
-    engine = one._engine
+    engine = one.installer._engine
     assert isinstance(engine, FaultyEngine)
     engine.faults.is_full = True
     link(one, new("n2"))
@@ -499,17 +499,17 @@ def test_bootstrap_is_retried_after_a_full_disk() -> None:
 def test_non_member_stays_isolated_and_logs_it_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    one, answer = new("n3"), start(FaultyEngine()).begin_frame(with_topology=False)
+    one, answer = new("n3"), start(FaultyEngine()).headers.begin_frame(with_topology=False)
     answer.topology.CopyFrom(encode_topology(topology(2)))
     for _ in range(2):
-        one.take(answer)
-    assert (one.is_outside, one.topology.epoch) == (True, 0)
+        one.headers.take(answer)
+    assert (one.installer.is_outside, one.topology.epoch) == (True, 0)
     assert [each.getMessage().partition(" why=")[2] for each in caplog.records] == [
-        one.why_isolated
+        one.installer.why_isolated
     ]
-    hello = one.begin_frame(with_topology=False)
-    assert one.dissent(hello) == one.why_isolated
-    assert one.refuses(hello)
+    hello = one.headers.begin_frame(with_topology=False)
+    assert one.handshaker.dissent(hello) == one.installer.why_isolated
+    assert one.headers.refuses(hello)
 
 
 @pytest.mark.parametrize(
@@ -526,14 +526,14 @@ def test_feature_level_is_derived_from_the_hello_of_every_release(fields, level)
 
 
 def test_hello_has_the_feature_level_and_the_flags_that_older_releases_read() -> None:
-    hello = new().hello("n2")
+    hello = new().handshaker.hello("n2")
     assert (hello.feature_level, hello.votes, hello.counts) == (CURRENT_LEVEL, True, True)
 
 
-def unconfirmed(identity):
+def unconfirmed(local):
     """Return the nodes, of n1 and n2, that may lack conditional writes."""
-    members = identity.topology.members[:2]
-    return identity._node.peer_levels.unconfirmed(FeatureLevel.CONDITIONAL_WRITES, members)
+    members = local.topology.members[:2]
+    return local.node.peer_levels.unconfirmed(FeatureLevel.CONDITIONAL_WRITES, members)
 
 
 def test_the_feature_level_of_a_peer_is_remembered_until_the_peer_is_downgraded():
@@ -543,7 +543,9 @@ def test_the_feature_level_of_a_peer_is_remembered_until_the_peer_is_downgraded(
     meet(first, start(FaultyEngine(), 21, name="n2"))
     second = start(engine, 12)
     assert unconfirmed(second) == []
-    second.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=2, votes=True))
+    second.handshaker.on_hello(
+        peer_pb2.Hello(node="n2", incarnation=22, start_number=2, votes=True)
+    )
     assert unconfirmed(start(engine, 13)) == ["n2"]
 
 
@@ -551,23 +553,25 @@ def test_a_remembered_level_is_ignored_if_an_older_release_has_met_a_later_incar
     engine = FaultyEngine()
     meet(start(engine), start(FaultyEngine(), 21, name="n2"))
     with monkeypatch.context() as patch:
-        patch.setattr(NodeIdentity, "_remember_level", lambda *_: None)
-        start(engine, 12).on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=2))
+        patch.setattr(KnownPeers, "_remember_level", lambda *_: None)
+        start(engine, 12).handshaker.on_hello(
+            peer_pb2.Hello(node="n2", incarnation=22, start_number=2)
+        )
     assert unconfirmed(start(engine, 13)) == ["n2"]
 
 
 @pytest.mark.parametrize("level", [FeatureLevel.V0_3, FeatureLevel.V0_4])
 def test_a_peer_before_0_4_0_is_turned_away_while_isolation_is_off(level: FeatureLevel) -> None:
-    identity = start(FaultyEngine())
+    local = start(FaultyEngine())
     hello = peer_pb2.Hello(node="n2", feature_level=level)
-    identity.on_linked(peer_pb2.PeerFrame(hello=hello))
+    local.handshaker.on_linked(peer_pb2.PeerFrame(hello=hello))
     for is_off in (True, False):
-        message = encode_topology(identity.topology)
+        message = encode_topology(local.topology)
         message.epoch += 1
         message.keyspaces[0].skip_isolation = is_off
-        identity.install(message)
-        why = identity.outdated(hello)
-        assert identity.outdated_since_handshake(2) == why
+        local.installer.install(message)
+        why = local.versions.outdated(hello)
+        assert local.versions.outdated_since_handshake(2) == why
         if is_off and level < FeatureLevel.V0_4:
             assert "isolate_commands = false: start that node with version 0.4.0" in str(why)
         else:

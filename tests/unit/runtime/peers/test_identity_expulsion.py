@@ -6,14 +6,14 @@ from kvnode.core.base.batch import Family
 from kvnode.core.ring.changes import changed
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import Expel
-from kvnode.core.ring.topology import NodeId
-from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
+from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import peer_pb2
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.pump import FakePump
+from tests.support.members import start_member
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node
 from tests.unit.runtime.peers.builders import frame, start
@@ -24,41 +24,40 @@ WITHOUT_N1 = changed(topology(), [Expel(1, 0)], b"expulsion")
 def test_only_a_peers_newest_process_decides_whether_it_runs_in_memory():
     def after_a_restart():
         engine.flush()
-        return start(engine, 12)._node.background.expeller.in_memory
+        return start(engine, 12).node.background.expeller.in_memory
 
     engine = FaultyEngine()
     in_memory = peer_pb2.Hello(node="n2", incarnation=22, start_number=1, in_memory=True)
-    start(engine).on_hello(in_memory)
+    start(engine).handshaker.on_hello(in_memory)
     assert after_a_restart() == {2}
-    identity = start(engine, 13)
-    identity.on_hello(peer_pb2.Hello(node="n2", incarnation=23, start_number=2))
-    identity.on_hello(in_memory)
-    assert identity._node.background.expeller.in_memory == after_a_restart() == set()
+    local = start(engine, 13)
+    local.handshaker.on_hello(peer_pb2.Hello(node="n2", incarnation=23, start_number=2))
+    local.handshaker.on_hello(in_memory)
+    assert local.node.background.expeller.in_memory == after_a_restart() == set()
 
 
 @pytest.mark.parametrize(("memory", "error"), [(1 << 30, RestartRequired), (0, ServeError)])
 def test_expelled_node_restarts_in_memory_and_stops_on_disk(memory, error):
     engine, pump = FaultyEngine(), FakePump()
-    identity = NodeIdentity(node(memory_store_bytes=memory), NodeId("n1"), engine, 11)
-    identity.attach(pump)
-    identity.install(encode_topology(WITHOUT_N1))
+    local = start_member(node(memory_store_bytes=memory), engine, 11, pump=pump)
+    local.installer.install(encode_topology(WITHOUT_N1))
     assert [*map(type, pump.failures)] == [error]
-    assert not identity.topology.expelled
+    assert not local.topology.expelled
     engine.crash()
     # A node on disk that started with this topology would be readmitted with its data.
     assert (TOPOLOGY in engine.spaces.families[Family.META]) == bool(memory)
 
 
 def test_expelled_node_rejects_clients_and_peers():
-    identity = NodeIdentity(node(WITHOUT_N1), NodeId("n1"), FaultyEngine(), 11)
-    assert identity.why_isolated
-    assert identity.refuses(frame(WITHOUT_N1.epoch))
+    local = start_member(node(WITHOUT_N1), FaultyEngine(), 11)
+    assert local.installer.why_isolated
+    assert local.headers.refuses(frame(WITHOUT_N1.epoch))
 
 
 def test_peer_before_0_5_0_is_turned_away_while_a_member_is_expelled():
-    identity = start(FaultyEngine(), name="n2")
+    local = start(FaultyEngine(), name="n2")
     hello = peer_pb2.Hello(node="n3", feature_level=FeatureLevel.V0_4)
-    identity.on_linked(peer_pb2.PeerFrame(hello=hello))
-    assert identity.outdated(hello) is None
-    identity.install(encode_topology(WITHOUT_N1))
-    assert "0.5.0" in identity.outdated(hello) == identity.outdated_since_handshake(3)
+    local.handshaker.on_linked(peer_pb2.PeerFrame(hello=hello))
+    assert local.versions.outdated(hello) is None
+    local.installer.install(encode_topology(WITHOUT_N1))
+    assert "0.5.0" in local.versions.outdated(hello) == local.versions.outdated_since_handshake(3)

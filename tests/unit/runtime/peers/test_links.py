@@ -41,7 +41,7 @@ async def test_a_peer_is_up_once_both_have_said_hello_and_its_clock_is_noted() -
     async with Rig() as rig:
         assert await rig.events.next(PeerUp) == PeerUp(2)
         assert rig.peer.is_up
-        assert rig.identity.known("n2") == (1, PEER_INCARNATION)
+        assert rig.local.peers.newest("n2")[:2] == (1, PEER_INCARNATION)
         (clock, *_) = rig.events.of(PeerClock)
         assert clock.node == 2
         assert abs(ahead_ms(clock)) < 10_000
@@ -221,7 +221,7 @@ async def test_requests_to_a_peer_that_is_not_linked_are_dropped() -> None:
 def test_cancellation_at_the_moment_a_stream_breaks_stops_the_link(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    peer = Mock(limits=Limits(), identity=Mock(is_outside=False), is_dropped=False)
+    peer = Mock(limits=Limits(), local=Mock(installer=Mock(is_outside=False)), is_dropped=False)
     peer.addresses = lambda: ["n2:7001"]
 
     async def dial(*_: object, **__: object) -> Mock:

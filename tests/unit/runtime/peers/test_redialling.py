@@ -18,9 +18,12 @@ class Unreachable:
 
     def __init__(self, monkeypatch, count):
         self.dialled, self.fails = asyncio.Queue(), asyncio.Event()
-        identity, turns = Mock(is_outside=False), asyncio.Semaphore(transport._QUIET_DIALS)
+        local, turns = (
+            Mock(installer=Mock(is_outside=False)),
+            asyncio.Semaphore(transport._QUIET_DIALS),
+        )
         peers = [
-            Mock(limits=Limits(), identity=identity, is_constant=False, is_dropped=False, address=n)
+            Mock(limits=Limits(), local=local, is_constant=False, is_dropped=False, address=n)
             for n in range(count)
         ]
         self.links = [link.Link(peer, link.LINK) for peer in peers]

@@ -54,8 +54,8 @@ async def test_hello_is_answered_with_the_nodes_own_hello() -> None:
         await talk.send(hello())
         answer = await next_response(talk)
         assert (answer.hello.node, answer.hello.start_number) == ("n1", 1)
-        assert answer.hello.incarnation == site.identity.incarnation
-        assert site.identity.known("n2") == (1, PEER_INCARNATION)
+        assert answer.hello.incarnation == site.local.identity.incarnation
+        assert site.local.peers.newest("n2")[:2] == (1, PEER_INCARNATION)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ async def test_new_non_member_is_sent_the_topology() -> None:
     async with Site() as site:
         talk = site.open("Peer/Link")
         await talk.send(hello("n9", epoch=0))
-        assert (await next_response(talk)).topology == encode_topology(site.identity.topology)
+        assert (await next_response(talk)).topology == encode_topology(site.local.topology)
 
 
 async def test_node_without_a_topology_rejects_peer_requests() -> None:
@@ -128,7 +128,7 @@ async def test_hello_with_out_of_range_numbers_is_rejected_without_crashing(repo
             "the restart counter or start time in the peer's handshake is out of range",
         )
         assert not site.pump.failed.done()
-        assert site.identity.known("n2") == (0, 0)
+        assert site.local.peers.newest("n2")[:2] == (0, 0)
 
 
 async def test_peer_that_disagrees_on_ownership_is_rejected_but_may_retry() -> None:
@@ -138,7 +138,7 @@ async def test_peer_that_disagrees_on_ownership_is_rejected_but_may_retry() -> N
         answer = (await next_response(talk)).hello
         assert (answer.refused, answer.final) == (True, False)
         assert "n1 and n2 disagree on partition ownership" in answer.reason
-        await linked(site, owners=digest_of_owners(site.identity.topology))
+        await linked(site, owners=digest_of_owners(site.local.topology))
 
 
 async def test_old_version_is_rejected_permanently_after_a_topology_change() -> None:
@@ -173,9 +173,9 @@ async def test_old_version_is_rejected_permanently_once_conditional_writes_are_e
 async def test_connected_old_version_loses_its_stream_when_conditional_writes_are_enabled():
     async with Site() as site:
         talk = await linked(site)
-        site.identity.follow = site.peers.broadcast_topology
+        site.broadcasts_topology = True
         enabled = replace(topology(), epoch=2, has_conditional_writes=True)
-        site.identity.install(encode_topology(enabled))
+        site.local.installer.install(encode_topology(enabled))
         await talk.end()
 
 
@@ -309,7 +309,7 @@ async def test_newer_topology_from_a_peer_is_installed_and_its_requests_are_answ
         await talk.send(ahead)
         answer = await asked(talk, read(6), epoch=2)
         assert list(answer.read_replies.id) == [6]
-        assert site.identity.topology == newer
+        assert site.local.topology == newer
 
 
 async def test_second_incarnation_of_a_live_node_is_rejected_on_either_stream() -> None:
@@ -324,7 +324,7 @@ async def test_second_incarnation_of_a_live_node_is_rejected_on_either_stream() 
             assert f"alive as incarnation {PEER_INCARNATION:016x}" in answer.hello.reason
             assert not answer.hello.final  # the probe got no answer, so the first may be dying
             assert (await talk.end())[0] is grpc.StatusCode.ALREADY_EXISTS
-        assert site.identity.known("n2") == (1, PEER_INCARNATION)
+        assert site.local.peers.newest("n2")[:2] == (1, PEER_INCARNATION)
 
 
 async def test_a_silent_bulk_stream_does_not_let_a_copy_in() -> None:
@@ -346,7 +346,7 @@ async def test_new_incarnation_replaces_a_silent_one_and_ends_its_streams() -> N
         await linked(site, incarnation=33, start=2)
         for talk in old:
             await talk.end()
-        assert site.identity.known("n2") == (2, 33)
+        assert site.local.peers.newest("n2")[:2] == (2, 33)
         assert [one.incarnation for one in site.peers._streams.values()] == [33]
 
 
@@ -382,7 +382,7 @@ async def test_second_incarnation_is_rejected_permanently_while_the_first_answer
         no = await refused(site, incarnation=33, start=2, place=HERE)
         assert no.final
         assert f"alive as incarnation {PEER_INCARNATION:016x} at box:/n2" in no.reason
-        member = site.identity.topology.member("n2")
+        member = site.local.topology.member("n2")
         assert member is not None
         assert asked == [(member.address, "n2")]
 
@@ -390,22 +390,22 @@ async def test_second_incarnation_is_rejected_permanently_while_the_first_answer
 async def test_higher_start_from_another_place_is_a_copy_if_the_known_incarnation_answers() -> None:
     """This holds even while the known incarnation has no open link."""
     async with Site() as site:
-        site.identity.on_hello(hello(place=HERE).hello)
+        site.local.handshaker.on_hello(hello(place=HERE).hello)
         answering(site, PEER_INCARNATION)
         assert (await refused(site, incarnation=33, start=2, place=THERE)).final
         assert (await refused(site, incarnation=33, start=2, place=THERE, restored=True)).final
-        assert site.identity.known("n2") == (1, PEER_INCARNATION)
+        assert site.local.peers.newest("n2")[:2] == (1, PEER_INCARNATION)
 
 
 async def test_higher_start_from_another_place_is_a_move_once_it_answers_at_the_address() -> None:
     async with Site() as site:
-        site.identity.on_hello(hello(place=HERE).hello)
+        site.local.handshaker.on_hello(hello(place=HERE).hello)
         answering(site, 0)
         assert not (await refused(site, incarnation=33, start=2, place=THERE)).final
-        assert site.identity.known("n2") == (1, PEER_INCARNATION)
+        assert site.local.peers.newest("n2")[:2] == (1, PEER_INCARNATION)
         answering(site, 33)
         await linked(site, incarnation=33, start=2, place=THERE)
-        assert site.identity.known_incarnation("n2").place == THERE
+        assert site.local.peers.newest("n2").place == THERE
 
 
 @pytest.mark.parametrize(
@@ -415,8 +415,8 @@ async def test_higher_start_from_another_place_is_a_move_once_it_answers_at_the_
 )
 async def test_misdirected_hello_changes_neither_the_store_nor_the_topology(claim) -> None:
     async with Site() as site:
-        site.identity.on_hello(hello(place=HERE).hello)
-        site.identity.on_hello(hello("n3", incarnation=77).hello)
+        site.local.handshaker.on_hello(hello(place=HERE).hello)
+        site.local.handshaker.on_hello(hello("n3", incarnation=77).hello)
         answering(site, 0)
         written = site.engine.written
         first = hello(incarnation=33, start=2, epoch=2, **{"known_incarnation": 5} | claim)
@@ -425,7 +425,7 @@ async def test_misdirected_hello_changes_neither_the_store_nor_the_topology(clai
         await talk.send(first)
         answer = (await next_response(talk)).hello
         assert (answer.refused, answer.final) == (True, False)
-        assert (site.engine.written, site.identity.topology.epoch) == (written, 1)
+        assert (site.engine.written, site.local.topology.epoch) == (written, 1)
 
 
 async def test_incarnation_at_the_nodes_address_replaces_a_connected_copy() -> None:
@@ -435,7 +435,7 @@ async def test_incarnation_at_the_nodes_address_replaces_a_connected_copy() -> N
     async with Site(silence_ms=60_000) as site:
         copy = await linked(site, incarnation=33, start=2, place=THERE)
         node: dict[str, Any] = {"incarnation": 44, "start": 3, "place": HERE}
-        site.identity.on_hello(hello(**node).hello)
+        site.local.handshaker.on_hello(hello(**node).hello)
         answering(site, 44)
         await linked(site, **node)
         await copy.end()
@@ -444,19 +444,19 @@ async def test_incarnation_at_the_nodes_address_replaces_a_connected_copy() -> N
 
 async def test_copy_of_a_node_that_is_down_is_rejected_unless_restored() -> None:
     async with Site() as site:
-        site.identity.on_hello(hello(start=2, place=HERE).hello)
+        site.local.handshaker.on_hello(hello(start=2, place=HERE).hello)
         asked = answering(site, 33)
         no = await refused(site, incarnation=33, start=2, place=THERE)
         assert no.final
         assert "last ran at box:/n2 (restart counter 2" in no.reason
         await linked(site, incarnation=33, start=2, place=THERE, restored=True)
-        assert site.identity.known("n2") == (3, 33)
+        assert site.local.peers.newest("n2")[:2] == (3, 33)
         assert len(asked) == 2
 
 
 async def test_older_store_in_the_same_place_is_accepted_and_sent_the_known_incarnation() -> None:
     async with Site() as site:
-        site.identity.on_hello(hello(start=7, place=HERE).hello)
+        site.local.handshaker.on_hello(hello(start=7, place=HERE).hello)
         talk = site.open("Peer/Link")
         await talk.send(hello(incarnation=33, start=2, place=HERE))
         answer = (await next_response(talk)).hello
