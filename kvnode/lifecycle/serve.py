@@ -148,6 +148,7 @@ def _serve(
     SIGNALS.end = end_later  # from here on, the store must be closed cleanly
     from kvnode.lifecycle.server import Server  # noqa: PLC0415 (slow)
 
+    faults = requested_faults()  # set by tests
     server = Server.open(
         node_id=options.node,
         config=config,
@@ -159,9 +160,9 @@ def _serve(
         sync_journal=_sync_journal(),
         is_restored=options.restored,
         site=site,
+        faults=faults,
     )
-    if (faults := requested_faults()) is not None:  # set by tests
-        server.disk = faults.disk(server.disk)
+    if faults is not None:
         faults.begin()
     gc.collect()
     gc.freeze()  # modules and settings are never freed, so the collector can skip them

@@ -27,6 +27,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.messages.feed import ChangesResult
 from kvnode.core.messages.scans import ListResult
 from kvnode.lifecycle.cluster_key import ClusterKey
+from kvnode.lifecycle.faults import Faults
 from kvnode.lifecycle.grpc_server import SERVICES, make_server
 from kvnode.lifecycle.opening import (
     OPENS,
@@ -115,6 +116,7 @@ class Server:
         listen: str,
         overrides: Mapping[str, str],
         site: HttpServer,
+        disk: Flushes,
     ) -> None:
         self.node = node = opened.node
         self._gate = site.gate
@@ -122,10 +124,7 @@ class Server:
         self._identity, self._known_peers = opened.identity, opened.peers
         self._is_listening = False
         self._engine = opened.engine
-        self.disk: Flushes = opened.engine
-        """The object that syncs the write-ahead log. A test may replace it with a slow one before
-        `run`.
-        """
+        self._disk = disk
         self._folder = folder
         self._config = config
         self._limits = limits = config.limits
@@ -160,8 +159,11 @@ class Server:
         sync_journal: Path | None,
         is_restored: bool = False,
         site: HttpServer,
+        faults: Faults | None = None,
     ) -> Server:
         """Open the store and start the node. `site` reports the progress meanwhile.
+
+        With `faults`, a test can slow down the disk.
 
         Raises:
             StorageError: The store cannot be opened.
@@ -185,31 +187,17 @@ class Server:
             listen=listen,
             overrides=overrides,
             site=site,
+            disk=opened.engine if faults is None else faults.disk(opened.engine),
         )
 
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set, then drain requests, sync and close the store."""
-        codec = PeerCodec(self._validator, now_us)
-        self._regions = RegionReport(
-            self.node, codec.sent_bytes, now_us, reserve_bytes=self._engine.reserve_bytes
-        )
-        self._assemble(codec)
+        self._start_pump()
         async with asyncio.TaskGroup() as tasks:
             watch = tasks.create_task(watch_for_the_end(self._pump))
             self._watchdog.start()
             self._ticker = Ticker(self._watchdog.beat)
-            self._links = Links(
-                self.local,
-                codec,
-                self._pump,
-                self._limits,
-                transport=StreamTransport(tasks, self._tls),
-                reply=self._inbound.reply,
-                overrides=self._overrides,
-                on_poll=self._ticker.tick_if_due,
-            )
-            self._redis.host.relay.queues = self._links.publication_queues
-            self._redis.host.neighbours = LinkedNeighbours(self._links.calls_to)
+            self._assemble(tasks)
             routing = tasks.create_task(follow_routes(self._links, self._overrides))
             await asyncio.sleep(0)  # The task reads the routes before any peer is dialled.
             try:
@@ -222,8 +210,10 @@ class Server:
             routing.cancel()
             watch.cancel()
 
-    def _assemble(self, codec: PeerCodec) -> None:
-        """Create the main loop (pump), the WAL sync thread and the client and peer services."""
+    # ---- building the parts --------------------------------------------------------------
+
+    def _start_pump(self) -> None:
+        """Create the main loop (pump), and the threads that sync and preload the store."""
         loop = asyncio.get_running_loop()
 
         def on_failure(exc: BaseException) -> None:
@@ -241,7 +231,7 @@ class Server:
                 self._committer.request(position)
 
         self._committer = Committer(
-            self.disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
+            self._disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
         )
         self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
         self._exporter = exporter_for(self._identity.id)
@@ -265,31 +255,64 @@ class Server:
             read_wait_s=BRIEF_WAIT_S,
         )
         watch_for_jumps(pump.correct_clock)
+
+    def _assemble(self, tasks: asyncio.TaskGroup) -> None:
+        """Create the links and services, each from the parts before it.
+
+        A part that must call a later one gets a function that looks the later one up.
+        """
+        codec = PeerCodec(self._validator, now_us)
+        self._regions = RegionReport(
+            self.node, codec.sent_bytes, now_us, reserve_bytes=self._engine.reserve_bytes
+        )
         self.local = LocalMember(
             self.node,
             self._identity,
             self._known_peers,
             self._engine,
-            pump,
+            self._pump,
             sync=self._committer.wait,
             on_topology=self._follow,
         )
-        self._clients = ClientService(
+        self._links = self._new_links(codec, tasks)
+        self._clients = self._new_client_service()
+        self._redis = self._new_redis_service()
+        self._orphans = OrphanCollector.of(self.node, self._clients.executor)
+        self._inbound = self._new_inbound_links(codec)
+        self._peers = PeerService(self._inbound, self._pump, tls=self._tls)
+
+    def _new_links(self, codec: PeerCodec, tasks: asyncio.TaskGroup) -> Links:
+        return Links(
+            self.local,
+            codec,
+            self._pump,
+            self._limits,
+            transport=StreamTransport(tasks, self._tls),
+            reply=lambda node, replies: self._inbound.reply(node, replies),  # noqa: PLW0108
+            overrides=self._overrides,
+            on_poll=self._ticker.tick_if_due,
+        )
+
+    def _new_client_service(self) -> ClientService:
+        return ClientService(
             self.node,
             self._validator,
-            pump,
+            self._pump,
             self._limits,
             why_isolated=lambda: self.local.installer.why_isolated,
-            request_topology=lambda: self._links.beat(),  # noqa: PLW0108
+            request_topology=self._links.beat,
             check_pause=self._watchdog.check,
+            serve_commands=lambda stream: self._redis.grpc.serve(stream),  # noqa: PLW0108
             forwarder=Forwarder(
                 CLIENTS,
-                why_sick=lambda: BLOCKED if pump.is_blocked else self.node.why_clock_is_off,
+                why_sick=lambda: BLOCKED if self._pump.is_blocked else self.node.why_clock_is_off,
                 targets=lambda: self._links.forwarding_targets(self.node.peer_levels),
                 tls=self._tls,
             ),
         )
-        self._redis = RedisService(
+
+    def _new_redis_service(self) -> RedisService:
+        return RedisService(
             self.node,
             self._clients.executor,
             self._limits,
@@ -299,33 +322,34 @@ class Server:
             keyspaces=KeyspaceChanges(
                 self.node,
                 why_isolated=lambda: self.local.installer.why_isolated,
-                request_topology=lambda: self._links.beat(),  # noqa: PLW0108
-                wake=pump.wake,
+                request_topology=self._links.beat,
+                wake=self._pump.wake,
             ),
+            publication_queues=self._links.publication_queues,
+            neighbours=LinkedNeighbours(self._links.calls_to),
             partial_messages=self._partial_messages,
             check_pause=self._watchdog.check,
             web_port=self._site.port,
             latencies=self._clients.latencies,
             begin_trace=None if self._exporter is None else self._exporter.begin_trace,
             on_alarm=self._on_alarm,
-            fail=pump.fail,
+            fail=self._pump.fail,
         )
-        self._clients.streams["Commands"] = self._redis.grpc.serve
-        self._orphans = OrphanCollector.of(self.node, self._clients.executor)
-        self._inbound = InboundLinks(
+
+    def _new_inbound_links(self, codec: PeerCodec) -> InboundLinks:
+        return InboundLinks(
             self.local,
             codec,
-            pump,
+            self._pump,
             self._limits,
             overrides=self._overrides,
             check_pause=self._watchdog.check,
             on_publications=self._redis.host.relay.receive,
             on_call=self._redis.on_call,
             on_notice=self._redis.on_notice,
-            on_heartbeat=lambda *beat: self._links.on_heartbeat(*beat),  # noqa: PLW0108
-            on_dialled=lambda node: self._links.on_dialled_by(node),  # noqa: PLW0108
+            on_heartbeat=self._links.on_heartbeat,
+            on_dialled=self._links.on_dialled_by,
         )
-        self._peers = PeerService(self._inbound, pump, tls=self._tls)
 
     # ---- delivering the main loop's output to peers and clients --------------------------
 
@@ -375,11 +399,7 @@ class Server:
             "serving node=%s address=%s incarnation=%016x start=%d",
             self.local.id, self._listen, self._identity.incarnation, self._identity.start_number,
         )  # fmt: skip
-        self._register_checks()
-        self._site.registry.register(diagnosis)
-        self._site.cluster_json = page.cluster_json
-        browser = KeyBrowser(self._redis.host, self._redis.grpc.driver, cluster.conflicts)
-        self._site.keys_json = browser.keys_json
+        self._register_with_site(diagnosis, page)
         async with asyncio.TaskGroup() as tasks:
             leaving = end_if_removed(self.local, self._links, stop)
             work = (self._orphans.run(), leaving, page.run(self._ticker), self._watch_folder())
@@ -491,8 +511,11 @@ class Server:
         self._engine.close()
         self._folder.mark_clean_stop()
 
-    def _register_checks(self) -> None:
-        """Register the node's readiness checks and metrics with the HTTP server."""
+    def _register_with_site(self, diagnosis: Diagnosis, page: PageService) -> None:
+        """Register the node's readiness checks, metrics and pages with the HTTP server.
+
+        That server exists before all other parts, because it answers probes while the store opens.
+        """
         self.readiness.is_live = lambda: self._watchdog.is_alive
         self.readiness.add_check(lambda: self._pump.why_stalled if self._pump.is_blocked else "")
         self.readiness.add_check(lambda: self._clients.why_closed)
@@ -504,6 +527,10 @@ class Server:
         self._site.registry.register(JobMetrics(self.node.jobs.failures))
         self._site.registry.register(KeyspaceMetrics(self.node))
         self._site.registry.register(self._regions)
+        self._site.registry.register(diagnosis)
+        self._site.cluster_json = page.cluster_json
+        browser = KeyBrowser(self._redis.host, self._redis.grpc.driver, self._cluster.conflicts)
+        self._site.keys_json = browser.keys_json
 
     async def _finish_starting(self, stop: asyncio.Event) -> None:
         self.readiness.begin("the node is connecting to its peers")

@@ -38,15 +38,14 @@ class Relay:
 
     Attributes:
         broker: The subscriptions on this node.
-        queues: Returns the queues of the peers that take publications now. The node sets it once
-            it has links.
+        queues: Returns the queues of the peers that take publications now.
         published: The number of messages that this node's clients have published.
         dropped: The number of times that a message did not fit into a stalled peer's queue.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, queues: Callable[[], Iterable[PublicationQueue]] = tuple) -> None:
         self.broker = Broker()
-        self.queues: Callable[[], Iterable[PublicationQueue]] = tuple
+        self.queues = queues
         self.published = self.dropped = 0
         self._work = 0
         """The deliveries and pattern tests since the last pause."""

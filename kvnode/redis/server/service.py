@@ -17,6 +17,8 @@ from kvnode.redis.cluster.discovery import Discovery
 from kvnode.redis.cluster.event_channels import eviction_messages
 from kvnode.redis.cluster.expiries import ExpiryAnnouncer
 from kvnode.redis.cluster.keyspaces import KeyspaceChanges
+from kvnode.redis.cluster.neighbours import LinkedNeighbours, Neighbours
+from kvnode.redis.cluster.relay import Relay
 from kvnode.redis.commands.subscriber_counts import renew_cluster_clients
 from kvnode.redis.monitoring.spans import BeginTrace
 from kvnode.redis.procedures.driver import THIS_NODE, Driver
@@ -37,6 +39,7 @@ from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
 from kvnode.runtime.peers.calls import Respond
+from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.rejections import TOO_MANY_CLIENTS
 from kvnode.runtime.sockets import host_of, keep_alive
 
@@ -57,6 +60,8 @@ class RedisService:
         gate: Authenticates users. None admits everyone.
         keyspaces: Creates, alters and flushes keyspaces.
         feeds: Reads the change feed, for the notifications of expired keys.
+        publication_queues: Returns the queues of the peers that take published messages.
+        neighbours: Sends calls and notices to the other nodes.
         partial_messages: Limits the unfinished input of all the node's clients together.
         check_pause: Calls `end_connections` if the process has just been suspended.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
@@ -76,6 +81,8 @@ class RedisService:
         gate: Gate | None,
         keyspaces: KeyspaceChanges,
         feeds: FeedService,
+        publication_queues: Callable[[], Iterable[PublicationQueue]] = tuple,
+        neighbours: Neighbours | None = None,
         partial_messages: PartialMessages | None = None,
         check_pause: Callable[[], None] = lambda: None,
         web_port: int = 0,
@@ -111,6 +118,8 @@ class RedisService:
             on_bug=self._on_bug,
             stats=new_stats(latencies or Latencies()),
             begin_trace=begin_trace,
+            relay=Relay(publication_queues),
+            neighbours=neighbours or LinkedNeighbours(),
         )
         self.expiries = ExpiryAnnouncer(node, feeds, self.host.relay, fail)
         self.host.broker.on_event_subscription = self.expiries.refresh

@@ -133,7 +133,7 @@ class Host:
     relay: Relay = field(default_factory=Relay)
     """Publishes messages to the whole cluster."""
     neighbours: Neighbours = field(default_factory=LinkedNeighbours)
-    """Reaches the other nodes. The node sets it once it has links."""
+    """Reaches the other nodes."""
     served_calls: Load = field(default_factory=Load)
     """The procedures that this node is running for other nodes."""
     waiters: Waiters = field(default_factory=Waiters)

@@ -98,6 +98,7 @@ class ClientService:
         request_topology: Callable[[], None] = lambda: None,
         check_pause: Callable[[], None] = lambda: None,
         forwarder: Forwarder | None = None,
+        serve_commands: StreamMethod | None = None,
     ) -> None:
         """Create the service.
 
@@ -105,7 +106,8 @@ class ClientService:
         live cluster. `request_topology` asks the peers for their topology, and is called when a
         client knows a newer one. `check_pause` is called before each frame is read, and calls
         `end_streams` if the process has been paused. `forwarder` passes the calls of stock gRPC
-        clients to a peer while this node is sick.
+        clients to a peer while this node is sick. `serve_commands` serves the streams of Redis
+        commands.
         """
         self._why_isolated = why_isolated
         self._request_topology = request_topology
@@ -148,6 +150,8 @@ class ClientService:
             "ChangePages": self._change_pages,
         }
         """The service's streaming methods, by name."""
+        if serve_commands is not None:
+            self.streams["Commands"] = serve_commands
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the gRPC handlers."""

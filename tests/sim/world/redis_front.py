@@ -56,13 +56,13 @@ class RedisFront:
                 request_topology=host.links.beat,
                 wake=host.pump.wake,
             ),
+            publication_queues=host.links.publication_queues,
+            neighbours=LinkedNeighbours(host.links.calls_to),
             on_alarm=lambda _: None,
             fail=host.pump.fail,
         )
         self.service.host.random = self.loop.random
         self.service._on_bug = self.service.host.on_bug = _raise_bug
-        self.service.host.relay.queues = host.links.publication_queues
-        self.service.host.neighbours = LinkedNeighbours(host.links.calls_to)
         self.loop.create_task(self._poll()).add_done_callback(asyncio.Task.result)
 
     async def _poll(self) -> None:
