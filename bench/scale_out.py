@@ -25,12 +25,13 @@ import uvloop
 
 from bench import cluster, driver, usage
 from bench.target import BenchError, Target, Wanted
-from kvclient import AsyncClient
+from kvclient import AsyncClient, Overloaded
 
 SMALL = 3
 _KEYS_PER_NODE = 1_000
 _VALUE = bytes(100)
 _WARM_S = 1.5
+_SHED_PAUSE_S = 0.5
 _CALLS = ("put", "get")
 
 
@@ -67,7 +68,12 @@ class _Load:
         """Make one call after another, on random keys."""
         choose = random.Random(seed).choice
         while not self.is_over:
-            await (db.put(choose(keys), _VALUE) if self._call == "put" else db.get(choose(keys)))
+            key = choose(keys)
+            try:
+                await (db.put(key, _VALUE) if self._call == "put" else db.get(key))
+            except Overloaded:  # At saturation, the client may shed a call. It is not counted.
+                await asyncio.sleep(_SHED_PAUSE_S)
+                continue
             self.done += 1
             self.on_return.set()
 
