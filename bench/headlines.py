@@ -22,6 +22,8 @@ Rows: TypeAlias = Iterator[tuple[str, str, str]]
 _README_HEAD = "| measurement | kvnode | etcd |\n|---|---:|---:|\n"
 _PRECISE_MS = 10
 """Shorter latencies are shown with decimals."""
+_LARGE_BYTES = 100_000
+"""The size in the row for large puts. kvnode is furthest behind etcd at this size."""
 _SMALL_BYTES = 100
 """The size of the values in every row that names no other."""
 _STORES = ("kvnode", "etcd")
@@ -79,8 +81,9 @@ def _workloads(document: Json) -> Rows:
     if document["settings"].get("generator") == "own":
         yield from _with_etcd("puts per second, 1,024 at a time", runs("put", 1024), _rate)
     elif largest > _SMALL_BYTES:
-        title = f"puts of {largest / 1000:g} kB per second, 16 at a time"
-        yield from _with_etcd(title, runs("put", 16, largest), _rate)
+        size = min(largest, _LARGE_BYTES)
+        title = f"puts of {size / 1000:g} kB per second, 16 at a time"
+        yield from _with_etcd(title, runs("put", 16, size), _rate)
     else:
         for name in ("put", "get"):
             yield from _with_etcd(f"median latency of a {name}", runs(name, 1), _p50_ms)

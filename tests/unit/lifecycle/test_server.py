@@ -120,6 +120,9 @@ async def test_grpc_health_reports_the_node_and_each_service(tmp_path: Path) -> 
     assert health_pb2.HealthCheckResponse.FromString(answer).status == waits
     async with cluster.node(2):
         await starting.ready()
+        async with asyncio.timeout(60):  # The node serves before its peer has confirmed the link.
+            while await health(starting, "") == waits:
+                await turns()
         for name in ("", "kvnode.v1.KV", "kvnode.v1.Cluster", "kvnode.v1.Peer"):
             status = await health(starting, name)
             assert status == health_pb2.HealthCheckResponse.SERVING

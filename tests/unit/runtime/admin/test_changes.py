@@ -185,7 +185,7 @@ def test_plan_duration_includes_the_cost_per_record() -> None:
     served.replica.trees.census.records = 10_000_000
     plan = planned(served)
     received = max(each.copies_after - each.copies_before for each in plan.nodes)
-    copies_s = 40e-6 * 10_000_000 * received / len(served.topology.partitions_of(served.number))
+    copies_s = 20e-6 * 10_000_000 * received / len(served.topology.partitions_of(served.number))
     assert copies_s < plan.seconds_idle <= copies_s + 3
 
 
