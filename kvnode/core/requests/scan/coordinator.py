@@ -624,6 +624,8 @@ class ScanCoordinator:
                 part.take_read(key, result, page.request.what, self._wall_ms)
                 if may_return(part, key, result, self._wall_ms):
                     self._read_again(page, part, [key])
+                if page.is_over(self._now) and not page.latched_reads:
+                    part.end_after(key)  # The remaining reads could outlast the deadline.
             page.trim(part)
             self._finish_step_if_done(page)
         self._start_reads()

@@ -199,6 +199,15 @@ class PagePart:
         self._keep(list(self.rows).index(key))
         self.failure = why
 
+    def end_after(self, decided: StorageKey) -> None:
+        """End this part before its first outstanding read, if that lies beyond a decided key."""
+        assert self.rows is not None
+        for count, (key, row) in enumerate(self.rows.items()):
+            if row is None:
+                if key < decided if self.span.is_reverse else key > decided:
+                    self._keep(count)
+                return
+
     def replace_from(self, key: StorageKey, page: ListResult) -> None:
         """Replace the end of this part with a page that begins at a key."""
         assert self.rows is not None

@@ -543,3 +543,18 @@ def test_a_scans_own_reads_of_siblings_throttle_no_node() -> None:
     assert (len(page.listed), page.is_throttled) == (40, False)
     assert cluster.messages(ReplicaRead)
     assert not any(cluster[number].node.is_reserved(cluster.now) for number in cluster.running)
+
+
+def test_a_page_with_many_slow_reads_returns_the_keys_that_it_has_decided() -> None:
+    cluster = scan_cluster()
+    keys = [encode_key("default", b"room", b"%03d" % number) for number in range(400)]
+    for key in keys:
+        store(cluster, key, record(version("a1", key=key), version("b1", key=key)))
+    request_page(cluster, entries_of(DEFAULT, b"room"))
+    while not cluster.pages:
+        cluster.now += 5_000
+        cluster.step()
+    [page] = cluster.pages
+    listed = [each.key for each in page.listed]
+    assert 0 < len(listed) < len(keys)
+    assert [*listed, page.place] == keys[: len(listed) + 1]
