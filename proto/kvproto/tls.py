@@ -142,8 +142,14 @@ class TLS:
         self._missing = ""
         """The error text to use if the certificate file selected by `TLS.of` does not exist."""
 
+    def __copy__(self) -> Self:
+        # A copy shares the context, which keeps the last valid files after a faulty renewal.
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
+
     def __getstate__(self) -> dict[str, object]:
-        # An SSL context cannot be pickled, so the copy reads the files again.
+        # An SSL context cannot be pickled, so the other process reads the files again.
         return {name: value for name, value in vars(self).items() if name != "context"}
 
     def __setstate__(self, state: dict[str, object]) -> None:

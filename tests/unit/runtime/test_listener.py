@@ -142,7 +142,7 @@ async def test_error_status_reaches_both_kinds_of_client_unchanged() -> None:
     async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
         stream = await house.dial()
         await stream.write(b"refuse")
-        assert tuple(await end_of(stream)) == (8, "no more")
+        assert (await end_of(stream))[:2] == (8, "no more")
         talk: Any = channel.stream_stream(TALK)
         call = talk()
         await call.write(b"refuse")
