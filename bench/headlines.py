@@ -77,11 +77,12 @@ def _workloads(document: Json) -> Rows:
         wanted = {"workload": workload, "in_flight": in_flight, "value_bytes": size, "rate": None}
         return [run for run in document["runs"] if wanted.items() <= run["job"].items()]
 
-    largest = max(run["job"]["value_bytes"] for run in document["runs"])
+    sizes = {run["job"]["value_bytes"] for run in document["runs"]}
+    largest = max(sizes)
     if document["settings"].get("generator") == "own":
         yield from _with_etcd("puts per second, 1,024 at a time", runs("put", 1024), _rate)
     elif largest > _SMALL_BYTES:
-        size = min(largest, _LARGE_BYTES)
+        size = _LARGE_BYTES if _LARGE_BYTES in sizes else largest
         title = f"puts of {size / 1000:g} kB per second, 16 at a time"
         yield from _with_etcd(title, runs("put", 16, size), _rate)
     else:
