@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from kvnode.bench.keys import zipfian
-from kvproto import parts
+from kvproto.formats import parts
 
 
 class Kind(NamedTuple):

@@ -27,7 +27,7 @@ from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.partners import partners_of
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
-from kvproto.stream import call_unary
+from kvproto.transport.stream import call_unary
 
 _UP_S = 180.0
 _SETTLE_S = 7.0

@@ -32,7 +32,7 @@ from bench import (
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.workload import WORKLOADS
-from kvproto.formatting import listed
+from kvproto.text.formatting import listed
 
 Document: TypeAlias = Mapping[str, Any]
 OURS = "kvnode"

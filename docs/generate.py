@@ -46,7 +46,7 @@ from kvnode.redis.typed.keys import REPLY_MEMBERS_MAX, TYPED_KEY_BYTES_MAX
 from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX
 from kvnode.runtime.clients.feeds import WAIT_MS_MAX
 from kvnode.runtime.settings import keys, toml
-from kvproto.parts import PART_BYTES
+from kvproto.formats.parts import PART_BYTES
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 NOTICE = "<!-- Generated from the source by `python3 dev.py docs`. Do not edit. -->"

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from kvproto import resolver
+from kvproto.transport import resolver
 from tests.support import needs, seeds
 from tests.support.fakes.resolver import FakeResolver
 

@@ -81,7 +81,7 @@ from kvclient.results import (
     Status,
     WriteResult,
 )
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 
 __version__ = "0.6.0"
 

@@ -28,8 +28,8 @@ from kvclient._calls.client_settings import parse_seeds
 from kvclient._calls.keyspace_view import DEFAULT_TIMEOUT_S
 from kvclient.bounds import KEY_BYTES, TTL_S
 from kvclient.errors import ConditionFailed, InvalidRequest, KVError
-from kvproto.conditional import NUMBER_MAX, NUMBER_MIN
-from kvproto.url import from_environment
+from kvproto.formats.conditional import NUMBER_MAX, NUMBER_MIN
+from kvproto.text.url import from_environment
 
 __all__ = ["KvnodeCache", "SessionStore"]
 

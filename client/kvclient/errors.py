@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, TypeVar
 
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 Outcome = Literal["ok", "not applied", "uncertain"] | None
 

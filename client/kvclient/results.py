@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Generic, NamedTuple, TypeVar
 
-from kvproto.timestamps import ms_of_hlc
-from kvproto.usage import Usage
+from kvproto.formats.timestamps import ms_of_hlc
+from kvproto.policy.usage import Usage
 
 T = TypeVar("T")
 KeyT = TypeVar("KeyT")

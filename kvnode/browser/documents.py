@@ -10,13 +10,13 @@ from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
+from kvnode.reports.sibling_outcomes import Contender, Outcome, outcomes
 from kvnode.runtime.admin.web_ui.key_text import printable, unescape
 from kvproto import kv_pb2
-from kvproto.expiry import stored_expiry
-from kvproto.formatting import count
-from kvproto.mergeable import awaits_merge
-from kvproto.parts import BadManifest, split
-from kvproto.sibling_outcomes import Contender, Outcome, outcomes
+from kvproto.formats.expiry import stored_expiry
+from kvproto.formats.mergeable import awaits_merge
+from kvproto.formats.parts import BadManifest, split
+from kvproto.text.formatting import count
 
 Json = dict[str, Any]
 

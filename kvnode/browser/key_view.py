@@ -14,6 +14,7 @@ from kvnode.browser.documents import (
 from kvnode.browser.members import members
 from kvnode.core.messages.events import Detail, GetResult
 from kvnode.core.requests.quorum.explain import name_dot
+from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.counter import COUNTER
@@ -21,15 +22,14 @@ from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.stored import decode, length_of, read_range
+from kvnode.reports.sibling_outcomes import Outcome, resolve_of
 from kvnode.runtime.admin.web_ui.key_text import printable
 from kvnode.runtime.clients.codec import encode_sibling
 from kvnode.runtime.clients.requests import Read
 from kvproto import kv_pb2
-from kvproto.expiry import stored_expiry
-from kvproto.formatting import plain_rule
-from kvproto.sibling_outcomes import Outcome, resolve_of
-from kvproto.timestamps import ms_of_hlc
-from kvproto.typed_keys import type_in
+from kvproto.formats.expiry import stored_expiry
+from kvproto.formats.timestamps import ms_of_hlc
+from kvproto.text.formatting import plain_rule
 
 _SHOWN_BYTES = 1 << 16
 

@@ -19,12 +19,12 @@ from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps, execute, wait
 from kvnode.redis.state.session import Session
+from kvnode.reports.sibling_outcomes import Outcome
 from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.admin.web_ui.key_text import escape
 from kvnode.runtime.clients.requests import ScanRequest, ScanResult
 from kvproto import kv_pb2
-from kvproto.formatting import plain_rule
-from kvproto.sibling_outcomes import Outcome
+from kvproto.text.formatting import plain_rule
 
 _SCANS_PER_PAGE = 12
 _KEYS_PER_SCAN = 10

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, assert_never
 
 from kvnode.browser.documents import PAGE_ROWS, Json, preview
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.dispatch import waves_of
 from kvnode.redis.procedures.steps import Steps, within
 from kvnode.redis.protocol.replies import CommandError
@@ -13,7 +14,6 @@ from kvnode.redis.server.reply_trees import fill
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.cursors import cursor_of
 from kvproto import kv_pb2
-from kvproto.typed_keys import KeyType
 
 _LAYOUTS = {
     KeyType.HASH: (b"HLEN", ("Field", "Value")),

@@ -12,14 +12,14 @@ from collections.abc import Sequence
 from kvnode.browser.documents import Json, Query, message_of
 from kvnode.browser.members import first_members
 from kvnode.core.messages.events import Failure, GetResult
+from kvnode.core.typed_keys import KeyType, type_in
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.stored import decode
 from kvnode.runtime.admin.web_ui.key_text import printable
 from kvnode.runtime.clients.requests import Read
-from kvproto.expiry import stored_expiry
-from kvproto.typed_keys import KeyType, type_in
+from kvproto.formats.expiry import stored_expiry
 
 PAGE_COST = 4 << 20
 """A page of a list ends early once this many bytes have been read for its summaries."""

@@ -14,10 +14,10 @@ from typing import Protocol, TypeVar
 from kvnode.cli.errors import CommandError
 from kvnode.core.settings import Limits
 from kvproto import kv_pb2
-from kvproto.fan_out import wait_unless_down
-from kvproto.status import Code, Status, StreamEnded, is_denial, login_failure
-from kvproto.stream import call_unary
-from kvproto.tls import TLS, usual
+from kvproto.policy.fan_out import wait_unless_down
+from kvproto.transport.status import Code, Status, StreamEnded, is_denial, login_failure
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import TLS, usual
 
 TIMEOUT_S = 1.0
 _OTHER_NAMES_S = 2.0

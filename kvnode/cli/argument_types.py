@@ -15,8 +15,8 @@ from collections.abc import Callable
 from datetime import UTC, tzinfo
 
 from kvnode.cli.errors import nearest
-from kvproto.address import read_address
-from kvproto.url import ClusterURL, read_url
+from kvproto.text.address import read_address
+from kvproto.text.url import ClusterURL, read_url
 
 Parser = argparse.ArgumentParser
 """The parser to which a command adds its options."""

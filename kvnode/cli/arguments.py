@@ -19,13 +19,14 @@ from typing import NoReturn
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import Parser
 from kvnode.cli.errors import UsageError, nearest
-from kvproto.url import from_environment
+from kvproto.text.url import from_environment
 
 Arguments = argparse.Namespace
 CHANGE_WORDS = "changes"
 """The attribute that holds the unparsed arguments of `plan`, `add` and similar commands, in order.
 
-Its default value lists the options that may appear among them. kvproto.change_syntax parses them.
+Its default value lists the options that may appear among them. kvproto.text.change_syntax parses
+them.
 """
 _FLAG = re.compile(r"--?[^-\d\s.]\S*$|--\S+$")
 """Matches what argparse treats as an option: not a negative number, and without spaces."""

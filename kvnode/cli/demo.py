@@ -15,7 +15,7 @@ from kvclient.testing import Cluster
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.errors import CommandError
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 
 KEY = "cart:48"
 WAIT_S = 20.0

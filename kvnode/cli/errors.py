@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable
 
 from kvnode.cli.interrupts import INTERRUPTED as INTERRUPTED
-from kvproto.reasons import ErrorWithReason, Reason
+from kvproto.formats.reasons import ErrorWithReason, Reason
 
 FAILED = 1
 WRONG_USAGE = 2

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
-from kvproto.signals import deferred as deferred
-from kvproto.signals import is_main_thread
+from kvproto.process.signals import deferred as deferred
+from kvproto.process.signals import is_main_thread
 
 INTERRUPTED = 130
 """The status that a command returns after it has reported an interrupt itself."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.common_flags import DEFAULT_DATA, DefaultText, DefaultTimeout
 from kvnode.cli.errors import UsageError
-from kvproto.url import VARIABLE, ClusterURL, from_environment, read_url
+from kvproto.text.url import VARIABLE, ClusterURL, from_environment, read_url
 
 
 def select_cluster(arguments: Arguments, *, is_read_only: bool) -> None:

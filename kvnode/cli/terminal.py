@@ -16,9 +16,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import IO, TYPE_CHECKING
 
-from kvproto.formatting import count as count
-from kvproto.formatting import size as size
-from kvproto.parts import BadManifest, Manifest, split
+from kvproto.formats.parts import BadManifest, Manifest, split
+from kvproto.text.formatting import count as count
+from kvproto.text.formatting import size as size
 
 if TYPE_CHECKING:
     from rich.console import Console

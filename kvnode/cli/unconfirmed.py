@@ -10,7 +10,7 @@ import sys
 
 import kvclient
 from kvnode.cli.errors import UNCERTAIN
-from kvproto.formatting import listed
+from kvproto.text.formatting import listed
 
 
 def report(

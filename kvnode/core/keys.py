@@ -22,9 +22,9 @@ import re
 from functools import lru_cache
 from typing import NamedTuple, NewType
 
-from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
-from kvproto.token import token_bytes
-from kvproto.typed_keys import MEMBER_MARK
+from kvnode.core.typed_keys import MEMBER_MARK
+from kvproto.formats.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
+from kvproto.formats.token import token_bytes
 
 StorageKey = NewType("StorageKey", bytes)
 Partition = NewType("Partition", int)
@@ -38,7 +38,7 @@ _GENERATION = chr(GENERATION_MARK)
 _TOKEN_BYTES = 8
 _HIDDEN = b"\x00\xffkvnode.part\x00\xff"
 """The prefix, in escaped form, of the internal keys that hold the chunks (parts) of large values.
-See kvproto.parts.
+See kvproto.formats.parts.
 """
 CACHE_LOCK_MARK = CACHE_LOCK_SUFFIX + _END
 CACHE_LOCK_AT = slice(-CACHE_LOCK_DIGITS - len(CACHE_LOCK_MARK), -CACHE_LOCK_DIGITS)

@@ -52,8 +52,8 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from kvproto import kv_pb2
-from kvproto.reasons import Reason
-from kvproto.released_texts import Carrier, encode_message
+from kvproto.formats.reasons import Reason
+from kvproto.formats.released_texts import Carrier, encode_message
 
 log = logging.getLogger(__name__)
 

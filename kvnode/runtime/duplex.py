@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kvproto.status import StreamEnded
+from kvproto.transport.status import StreamEnded
 
 _LAST_WRITE_S = 2.0
 """The timeout in seconds for a stream's last write, in case the other side does not read."""

@@ -15,11 +15,11 @@ from google.protobuf.message import DecodeError
 
 from kvnode.core.constants import CALLS_PENDING_MAX
 from kvnode.core.settings import Limits
-from kvproto.http2 import CLUSTER_HEADER
-from kvproto.messages import MESSAGE_BYTES_MAX
-from kvproto.reasons import REASON_TRAILER, Reason
-from kvproto.released_texts import Carrier, encode_message
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.reasons import REASON_TRAILER, Reason
+from kvproto.formats.released_texts import Carrier, encode_message
+from kvproto.transport.http2 import CLUSTER_HEADER
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.status import Code, StreamEnded
 
 Options = list[tuple[str, Any]]
 
@@ -87,7 +87,7 @@ class Stream(Protocol):
         """
 
     async def read_each(self, handle: Callable[[bytes], object]) -> bool:
-        """Pass each message to `handle`; see `kvproto.stream.Stream.read_each`."""
+        """Pass each message to `handle`; see `kvproto.transport.stream.Stream.read_each`."""
 
     async def write(self, *messages: bytes) -> None:
         """Send messages; calls must not overlap. Raise StreamEnded if the stream broke."""

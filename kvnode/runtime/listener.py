@@ -1,9 +1,9 @@
 """A node's main port. It serves single-stream connections itself and relays the rest to grpcio.
 
 The Python client and other nodes announce in their first bytes that their HTTP/2 connection carries
-a single stream (kvproto.http2). All other HTTP/2 connections are relayed (proxied) to the grpcio
-server, which listens on an unadvertised loopback port. A connection that does not begin with the
-HTTP/2 preface speaks the Redis protocol (kvnode.redis). With authentication enabled, every
+a single stream (kvproto.transport.http2). All other HTTP/2 connections are relayed (proxied) to the
+grpcio server, which listens on an unadvertised loopback port. A connection that does not begin with
+the HTTP/2 preface speaks the Redis protocol (kvnode.redis). With authentication enabled, every
 connection starts with a TLS handshake, and only authorized callers are served.
 
 Invariants:
@@ -37,11 +37,11 @@ from kvnode.runtime.rejections import TOO_MANY_CLIENTS, plaintext_error
 from kvnode.runtime.relay import Relay
 from kvnode.runtime.sockets import host_of, listen
 from kvnode.storage.tuning import Tuning
-from kvproto import frames
-from kvproto.reasons import Reason
-from kvproto.status import Code, Status, StreamEnded
-from kvproto.stream import ServerEnd
-from kvproto.tls_transport import HANDSHAKE, NO_TLS, TlsTransport
+from kvproto.formats.reasons import Reason
+from kvproto.transport import frames
+from kvproto.transport.status import Code, Status, StreamEnded
+from kvproto.transport.stream import ServerEnd
+from kvproto.transport.tls_transport import HANDSHAKE, NO_TLS, TlsTransport
 
 log = logging.getLogger(__name__)
 

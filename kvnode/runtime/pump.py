@@ -68,7 +68,7 @@ from kvnode.storage.port import (
     StorageFull,
     StorageStalled,
 )
-from kvproto.traces import Trace
+from kvproto.formats.traces import Trace
 
 log = logging.getLogger(__name__)
 

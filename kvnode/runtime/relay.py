@@ -24,7 +24,7 @@ from typing import Protocol, cast
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
 from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.relayed_calls import RelayedCalls
-from kvproto import frames
+from kvproto.transport import frames
 
 _ALLOWANCE_BYTES = CONNECTION_BYTES_MAX // 2
 """The memory that an unauthenticated connection's calls may use in the gRPC server.

@@ -11,9 +11,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from kvproto.frames import ACK, END_HEADERS, END_STREAM, HEAD, HEAD_BYTES, PADDED, PREFACE, Kind
-from kvproto.frames import STREAM_ID_MAX as _ID_MASK
-from kvproto.messages import MESSAGE_HEAD
+from kvproto.transport.frames import (
+    ACK,
+    END_HEADERS,
+    END_STREAM,
+    HEAD,
+    HEAD_BYTES,
+    PADDED,
+    PREFACE,
+    Kind,
+)
+from kvproto.transport.frames import STREAM_ID_MAX as _ID_MASK
+from kvproto.transport.messages import MESSAGE_HEAD
 
 CALL_BYTES: Final = 48 << 10
 """The memory charged per open call: 13 KiB in gRPC, up to 16 KiB of metadata, a task and a

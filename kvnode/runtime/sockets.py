@@ -17,8 +17,8 @@ import time
 from contextlib import suppress
 from ipaddress import ip_address
 
-from kvproto.address import split_address
-from kvproto.resolver import is_ip_address, resolve_blocking
+from kvproto.text.address import split_address
+from kvproto.transport.resolver import is_ip_address, resolve_blocking
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import kvnode
-from kvproto.traces import Trace
+from kvproto.formats.traces import Trace
 
 log = logging.getLogger(__name__)
 

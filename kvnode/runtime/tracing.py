@@ -30,8 +30,8 @@ from kvnode.core.messages.events import (
     WriteKind,
 )
 from kvproto import kv_pb2, peer_pb2
-from kvproto.conditional import Action
-from kvproto.traces import Carrier, Trace, extract, inject, of_header
+from kvproto.formats.conditional import Action
+from kvproto.formats.traces import Carrier, Trace, extract, inject, of_header
 
 OPEN_MAX = 4_096
 """The most operations that are traced at a time. Further ones run untraced."""

@@ -196,7 +196,7 @@ class _FlagEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Flag.ValueType],
     """
     PUT_CONDITIONAL: _Flag.ValueType  # 128
     """The put is a conditional operation. `value` is the encoded request, and the result's `number` is the encoded
-    result. kvproto/conditional.py describes both formats.
+    result. kvproto/formats/conditional.py describes both formats.
     """
     PUT_JOIN: _Flag.ValueType  # 256
     """Only between nodes: `value` is a state to merge, such as the header of a typed key."""
@@ -225,7 +225,7 @@ accepts the value if all are equal. Otherwise the node coordinates an ordinary g
 """
 PUT_CONDITIONAL: Flag.ValueType  # 128
 """The put is a conditional operation. `value` is the encoded request, and the result's `number` is the encoded
-result. kvproto/conditional.py describes both formats.
+result. kvproto/formats/conditional.py describes both formats.
 """
 PUT_JOIN: Flag.ValueType  # 256
 """Only between nodes: `value` is a state to merge, such as the header of a typed key."""

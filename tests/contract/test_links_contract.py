@@ -46,7 +46,7 @@ from kvnode.core.versions.record import Encoded
 from kvnode.lifecycle import server
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.peers.codec import BadFrame
-from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
 from tests.sim.world import cluster as simulator
 from tests.support.core.peer_frames import check_sendable
 from tests.support.processes.nodes import NO_SUSPICION

@@ -7,7 +7,7 @@ import ssl
 import subprocess
 from http.client import HTTPConnection, HTTPSConnection
 
-from kvproto.ready_probe import probe_ready
+from kvproto.transport.ready_probe import probe_ready
 from tests.drill.network import PROXY_NAME, Network
 from tests.support.processes.nodes import KVNODE, environment, until
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvnode.core.messages.events import ClientGet, ClientOps, Instant, SessionId
 from kvnode.core.requests.quorum.admission import QUANTUM, Admission, AdmissionDecision
-from kvproto.concurrency import INITIAL_LIMIT
+from kvproto.policy.concurrency import INITIAL_LIMIT
 from tests.unit.core.builders import at, get
 
 pytestmark = pytest.mark.slow

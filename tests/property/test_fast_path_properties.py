@@ -34,7 +34,7 @@ from kvnode.core.versions.record import (
     visible_value_py,
 )
 from kvnode.core.writes.operation import Site
-from kvproto import parts
+from kvproto.formats import parts
 from tests.support.core.c_writes import c_accept, c_put, needs_c
 from tests.unit.core.builders import (
     DEFAULT,

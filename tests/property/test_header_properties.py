@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import (
     COUNTER,
@@ -16,7 +17,6 @@ from kvnode.core.versions.types.counter import (
 )
 from kvnode.core.versions.types.counter_cleanup import cleaned, cleanup_due
 from kvnode.core.versions.types.header import Header
-from kvproto.typed_keys import KeyType
 
 pytestmark = pytest.mark.slow
 

@@ -33,7 +33,7 @@ from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.writes.put import Delete, Put
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 from tests.support.core.cluster import SESSION, Cluster
 from tests.support.core.topologies import born
 from tests.unit.core.builders import CLUSTER_KEY

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from kvnode.runtime.peers.codec import FORMAT
 from kvproto import peer_pb2
-from kvproto.timestamps import LOGICAL_BITS
+from kvproto.formats.timestamps import LOGICAL_BITS
 
 
 def hlc_of_ms(ms: int) -> int:

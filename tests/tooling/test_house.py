@@ -89,7 +89,7 @@ def test_purity_check_flags_io_clocks_and_nondeterminism(bad: str) -> None:
     [
         "import math",
         "import timeit_like",
-        "from kvproto.token import token",
+        "from kvproto.formats.token import token",
         "from kvnode.core.base.batch import WriteBatch",
         "at = clock.reading",
         "def f(now): return now()",

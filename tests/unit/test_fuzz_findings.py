@@ -11,9 +11,9 @@ from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord, encode, verify
 from kvnode.runtime.clients.request_codec import decode_failure
 from kvproto import kv_pb2
-from kvproto.address import read_address
-from kvproto.frames import END_STREAM, PREFACE, Kind, ProtocolError, frame
-from kvproto.http2 import Connection
+from kvproto.text.address import read_address
+from kvproto.transport.frames import END_STREAM, PREFACE, Kind, ProtocolError, frame
+from kvproto.transport.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
 from tests.support.core.c_writes import c_accept, c_put, needs_c
 from tests.unit.core.builders import CLUSTER_KEY, KEY, put, record, version

@@ -15,7 +15,7 @@ from kvclient._calls import validation
 from kvclient.bounds import TTL_S
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
-from kvproto.sizes import parse_size
+from kvproto.text.sizes import parse_size
 
 _REPLICAS = 255
 """An upper bound for n, r and w. The nodes enforce the cluster's real limit."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from kvclient._routing.router import Member
 from kvclient._transport.topology_change import MadeChange, make
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

@@ -17,7 +17,7 @@ from kvclient._admin.write_barrier import WriteBarrier
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.errors import PermissionDenied, Reply, Timeout
 from kvproto import kv_pb2 as pb
-from kvproto.replica_answers import UNREACHED
+from kvproto.formats.replica_answers import UNREACHED
 
 ANSWER_S = 2.0
 """Seconds that one convergence poll waits for a node's response. A node that does not respond in

@@ -18,7 +18,7 @@ from kvclient._routing.router import KeyspaceSettings
 from kvclient._transport.topology_change import LAST_S, MadeChange
 from kvclient.errors import InvalidRequest, Unavailable
 from kvproto import kv_pb2 as pb
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

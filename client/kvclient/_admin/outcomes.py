@@ -15,7 +15,7 @@ from kvclient._admin.confirmations import ChangeResult
 from kvclient._routing.router import Topology
 from kvclient.errors import ChangeCancelled, Timeout, Unavailable
 from kvproto import kv_pb2 as pb
-from kvproto.formatting import count
+from kvproto.text.formatting import count
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

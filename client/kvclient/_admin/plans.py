@@ -18,8 +18,8 @@ from kvclient._transport.topology_change import (
 )
 from kvclient.errors import InvalidRequest, Unavailable, with_reason
 from kvproto import kv_pb2 as pb
-from kvproto.change_syntax import AND, read_changes
-from kvproto.status import Code, StreamEnded
+from kvproto.text.change_syntax import AND, read_changes
+from kvproto.transport.status import Code, StreamEnded
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

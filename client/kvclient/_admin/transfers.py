@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from kvproto import kv_pb2 as pb
-from kvproto.formatting import count
+from kvproto.text.formatting import count
 
 FILLING = "filling"
 WAITING = "waiting"

@@ -16,7 +16,7 @@ from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.topology_change import call_any_node
 from kvclient.errors import InvalidRequest, KVError
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 Role: TypeAlias = Literal["read", "write", "admin"]
 

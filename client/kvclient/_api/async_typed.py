@@ -26,7 +26,7 @@ from kvclient._calls.update_loop import DELETE
 from kvclient._calls.validation import Key, timeout_seconds
 from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
 from kvclient.results import Latest, WriteResult
-from kvproto.real_time import monotonic
+from kvproto.process.real_time import monotonic
 
 
 class AsyncTypedKeys(AsyncTypedItemAccess[T]):

@@ -5,7 +5,7 @@
 Every put or delete leaves a record with a new context, even if the key was absent and even after
 the value has expired or been evicted. The miss therefore stores its result only if the key still
 has the context that it had before the computation. Nodes drop the result if it races a write after
-that check (kvproto.fills), and refuse it if the keyspace has been flushed.
+that check (kvproto.formats.fills), and refuse it if the keyspace has been flushed.
 
 Nodes reap a record `max_skew_ms` after its timestamp at the earliest. Half of that time is allowed
 for a writer's slow clock, and the miss reads the key at least once within the other half.
@@ -55,11 +55,11 @@ from kvclient.errors import (
     Timeout,
     Unavailable,
 )
-from kvproto.fills import fill_id
-from kvproto.real_time import since_boot
-from kvproto.reasons import Reason
-from kvproto.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
-from kvproto.timestamps import LOGICAL_BITS, ms_of_hlc
+from kvproto.formats.fills import fill_id
+from kvproto.formats.reasons import Reason
+from kvproto.formats.reserved import CACHE_LOCK_DIGITS, CACHE_LOCK_SUFFIX
+from kvproto.formats.timestamps import LOGICAL_BITS, ms_of_hlc
+from kvproto.process.real_time import since_boot
 
 _CHECK_AFTER = 0.25
 """The pause between two reads during a computation, as a fraction of the longest allowed gap."""

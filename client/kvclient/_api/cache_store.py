@@ -44,8 +44,8 @@ from kvclient.errors import (
     UnknownKeyspace,
 )
 from kvclient.results import Latest
-from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
-from kvproto.real_time import monotonic
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.process.real_time import monotonic
 
 T = TypeVar("T")
 log = logging.getLogger("kvclient")

@@ -27,7 +27,7 @@ from kvclient._calls.formats import BYTES, Format, T
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient.errors import InvalidRequest
-from kvproto.real_time import monotonic
+from kvproto.process.real_time import monotonic
 
 _FIRST_POLL_S, _LONGEST_POLL_S = 0.01, 0.25
 """The limits of a waiter's pause, which doubles after each poll."""

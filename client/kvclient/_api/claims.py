@@ -21,7 +21,7 @@ from kvclient._calls.claim_cursors import WINDOW_BYTES, ClaimCursor, Item
 from kvclient.errors import ConditionFailed, InvalidRequest, MultipleValues, Uncertain
 from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
-from kvproto.real_time import monotonic
+from kvproto.process.real_time import monotonic
 
 Decode: TypeAlias = Callable[[Item], tuple[Any, Any]]
 """Converts an entry's key and value to the form in which the caller receives them."""

@@ -24,8 +24,8 @@ from kvclient._calls.validation import Key, Value
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient.errors import Unavailable, Uncertain, WrongType
 from kvclient.results import Latest
-from kvproto.conditional import Action
-from kvproto.real_time import monotonic
+from kvproto.formats.conditional import Action
+from kvproto.process.real_time import monotonic
 
 
 class Conditional(KeyspaceView[Connection]):

@@ -20,8 +20,8 @@ from kvclient._calls.validation import Key
 from kvclient._routing.kinds import PEEK
 from kvclient._routing.operation import Operation
 from kvclient.errors import KVError, WrongType
-from kvproto.expiry import stored_expiry
-from kvproto.real_time import monotonic
+from kvproto.formats.expiry import stored_expiry
+from kvproto.process.real_time import monotonic
 
 _NOTHING_THERE = b"0"
 _SHORTEST_TIMEOUT_S = 0.001

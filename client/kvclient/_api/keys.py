@@ -37,8 +37,8 @@ from kvclient._calls.validation import Items, Key, Value
 from kvclient.errors import MultipleValues, Uncertain, WrongType, unrepeatable
 from kvclient.results import Record, Row, WriteResult
 from kvproto import kv_pb2 as pb
-from kvproto.expiry import stored_expiry
-from kvproto.real_time import monotonic
+from kvproto.formats.expiry import stored_expiry
+from kvproto.process.real_time import monotonic
 
 DefaultT = TypeVar("DefaultT")
 

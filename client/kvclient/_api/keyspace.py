@@ -25,7 +25,7 @@ from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
 from kvclient.results import Row
 from kvproto import kv_pb2 as pb
-from kvproto.expiry import stored_expiry
+from kvproto.formats.expiry import stored_expiry
 
 
 class Keyspace(Keys, Commands, Handles[bytes, bytes], Feed[bytes, bytes], RawAccess):

@@ -58,8 +58,8 @@ from kvclient.errors import (
     Uncertain,
     WrongType,
 )
-from kvproto.conditional import Action
-from kvproto.real_time import since_boot
+from kvproto.formats.conditional import Action
+from kvproto.process.real_time import since_boot
 
 RENEW_AFTER = 1 / 3
 """The fraction of the TTL after which a lease is renewed."""

@@ -20,8 +20,8 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterable
 
 from kvclient.bounds import BOUNDS, Bounds
-from kvproto.real_time import since_boot
-from kvproto.timestamps import LOGICAL_BITS
+from kvproto.formats.timestamps import LOGICAL_BITS
+from kvproto.process.real_time import since_boot
 
 _STEP_MS = 1_000
 _A_SECOND = 1000 << LOGICAL_BITS

@@ -9,7 +9,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, TypeVar
 
-from kvproto.native import MONKEY, active_gevent, native_lock
+from kvproto.process.native import MONKEY, active_gevent, native_lock
 
 T = TypeVar("T")
 R = TypeVar("R")

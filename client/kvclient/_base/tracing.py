@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any, Final, Protocol
 
-from kvproto.traces import Carrier, Trace, inject, valid_state
+from kvproto.formats.traces import Carrier, Trace, inject, valid_state
 
 _API: Final = "opentelemetry.trace"
 

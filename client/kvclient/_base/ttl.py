@@ -14,7 +14,7 @@ from datetime import timedelta
 from typing import TypeAlias
 
 from kvclient.errors import InvalidRequest
-from kvproto.expiry import NEVER
+from kvproto.formats.expiry import NEVER
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ from kvclient._transport.connector import Connector
 from kvclient._transport.loop_thread import CLOSED
 from kvclient.bounds import Bounds
 from kvclient.results import Metrics
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 
 
 @dataclass(slots=True)

@@ -22,7 +22,7 @@ from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 
 LEAST_S = 0.001
 """The minimum timeout of a request in seconds, used when the call's deadline has nearly passed."""

@@ -14,8 +14,8 @@ from kvclient._calls.keyspace_view import DEFAULT_TIMEOUT_S
 from kvclient._routing.regions import RegionOptions
 from kvclient._transport.credentials import TLSOption, make_tls
 from kvclient.errors import InvalidRequest
-from kvproto.tls import TLS
-from kvproto.url import VARIABLE, ClusterURL, from_environment, read_url
+from kvproto.text.url import VARIABLE, ClusterURL, from_environment, read_url
+from kvproto.transport.tls import TLS
 
 # The constructors' defaults are unique objects, so that an explicit `keyspace="default"` can be
 # distinguished from an omitted argument, and overrides the URL.

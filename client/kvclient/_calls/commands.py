@@ -24,11 +24,11 @@ from kvclient._transport.topology_change import format_replies, with_node_ids
 from kvclient.bounds import Bounds
 from kvclient.errors import InvalidRequest, KVError, Reply, Uncertain, with_reason
 from kvproto import kv_pb2 as pb
-from kvproto.commands import COMMANDS_MAX
-from kvproto.messages import MESSAGE_BYTES_MAX
-from kvproto.reasons import Reason
-from kvproto.released_texts import Carrier, decode_reason
-from kvproto.status import Code, StreamEnded, Unanswered, is_denial, login_failure
+from kvproto.formats.commands import COMMANDS_MAX
+from kvproto.formats.reasons import Reason
+from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.status import Code, StreamEnded, Unanswered, is_denial, login_failure
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

@@ -17,7 +17,7 @@ from kvclient._calls.validation import Value
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient.errors import MAY_HAVE_APPLIED, ConditionFailed, InvalidRequest, Uncertain
 from kvclient.results import Latest
-from kvproto.conditional import (
+from kvproto.formats.conditional import (
     NUMBER_MAX,
     Action,
     Condition,
@@ -25,10 +25,10 @@ from kvproto.conditional import (
     ConditionalResult,
     Verdict,
 )
-from kvproto.expiry import NEVER
-from kvproto.parts import BadManifest, is_plain, split, whole
-from kvproto.reasons import Reason
-from kvproto.reserved import MANIFEST_MARK
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.parts import BadManifest, is_plain, split, whole
+from kvproto.formats.reasons import Reason
+from kvproto.formats.reserved import MANIFEST_MARK
 
 _VERSION_MAX = (1 << 64) - 1
 _SHOWN_BYTES = 60

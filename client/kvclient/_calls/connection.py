@@ -38,8 +38,8 @@ from kvclient._transport.loop_thread import CLOSE_S, CLOSED, LoopThread
 from kvclient.bounds import Bounds
 from kvclient.errors import Unavailable
 from kvclient.results import Metrics
-from kvproto.real_time import monotonic
-from kvproto.tls import TLS
+from kvproto.process.real_time import monotonic
+from kvproto.transport.tls import TLS
 
 
 class Connection(ConnectionBase):

@@ -13,7 +13,7 @@ from collections import deque
 
 from kvclient._calls.scan_position import ScanPosition, write_cursor
 from kvproto import kv_pb2 as pb
-from kvproto.token import token
+from kvproto.formats.token import token
 
 _LENGTH_BYTES = 4
 

@@ -14,8 +14,8 @@ from kvclient._transport.topology_change import with_node_ids
 from kvclient._transport.unary import first_answer
 from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable, with_reason
 from kvproto import kv_pb2 as pb
-from kvproto.reasons import Reason
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.reasons import Reason
+from kvproto.transport.status import Code, StreamEnded
 
 _WAIT_S_MAX = 60.0
 _SLOW_S = 2.0

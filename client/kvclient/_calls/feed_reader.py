@@ -19,7 +19,7 @@ from kvclient._calls.feed_pages import cursor_text, fetch_changes
 from kvclient._calls.feed_results import ChangePage, change_of
 from kvclient.errors import CorruptData, InvalidRequest, KVError
 from kvproto import kv_pb2 as pb
-from kvproto.parts import MARK, BadManifest, Manifest, split
+from kvproto.formats.parts import MARK, BadManifest, Manifest, split
 
 
 def read_page(

@@ -2,7 +2,8 @@
 key holds a manifest that describes them.
 
 The functions here do no I/O. They are generators that yield either gets for the caller to run, or
-the next bytes of the value. `kvproto.parts` defines the format, and `kvnode load` writes it.
+the next bytes of the value. `kvproto.formats.parts` defines the format, and `kvnode load` writes
+it.
 
 Invariants:
 
@@ -27,7 +28,7 @@ from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
 from kvclient.bounds import Bounds
 from kvclient.errors import CorruptData, InvalidRequest, KVError, Unavailable
-from kvproto.parts import MARK, BadManifest, Manifest, digest, is_plain, split, whole
+from kvproto.formats.parts import MARK, BadManifest, Manifest, digest, is_plain, split, whole
 
 _WINDOW = 8
 """The number of chunks of a large value that are requested at a time (4 MiB in total)."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from kvclient._calls.commands import Pipeline, request_of
 from kvclient.errors import Overloaded, Timeout, Unavailable, WrongType
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

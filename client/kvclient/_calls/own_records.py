@@ -11,7 +11,7 @@ from kvclient._calls import validation
 from kvclient._calls.scan_pages import page_of
 from kvclient.errors import PermissionDenied
 from kvproto import kv_pb2 as pb
-from kvproto.token import token
+from kvproto.formats.token import token
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

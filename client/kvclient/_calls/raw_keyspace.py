@@ -27,7 +27,7 @@ from kvclient._transport.conflict_merge import message_of
 from kvclient.errors import InvalidRequest, KVError, Reply, Unavailable
 from kvclient.results import Conflict
 from kvproto import kv_pb2 as pb
-from kvproto.replica_answers import UNREACHED
+from kvproto.formats.replica_answers import UNREACHED
 
 _REFRESH_S = 2.0
 """The longest time, in seconds, that `RawKeyspace.settings` waits for an unresponsive node."""

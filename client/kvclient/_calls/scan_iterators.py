@@ -20,7 +20,7 @@ from kvclient._calls.read_ahead import ReadAhead
 from kvclient._calls.scan_position import ScanPosition
 from kvclient.errors import MultipleValues
 from kvproto import kv_pb2 as pb
-from kvproto.parts import MARK
+from kvproto.formats.parts import MARK
 
 RowT = TypeVar("RowT")
 DecodedT = TypeVar("DecodedT")

@@ -25,7 +25,7 @@ from kvclient.errors import (
     with_reason,
 )
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, Status, StreamEnded
+from kvproto.transport.status import Code, Status, StreamEnded
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

@@ -17,7 +17,7 @@ from typing import TypeAlias
 from kvclient._calls.read_ahead import ReadAhead
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
-from kvproto.token import token
+from kvproto.formats.token import token
 
 Watch: TypeAlias = Callable[[int], object]
 """A callback that receives the number of keys counted so far."""

@@ -1,8 +1,8 @@
 """The steps of `update`, of a get that merges siblings, and of a put that keeps the TTL.
 
 `update` reads the key, merges any siblings, calls `change` once, and writes the result with the
-read's context. The write is marked as mergeable (kvproto.mergeable), so the nodes keep it as a
-sibling of concurrent writes until some client has merged it. The change is safe from then on.
+read's context. The write is marked as mergeable (kvproto.formats.mergeable), so the nodes keep it
+as a sibling of concurrent writes until some client has merged it. The change is safe from then on.
 
 A plain get returns only one sibling, so `update` then reads again, and merges and writes until the
 key has a single value. It stops early if a request fails, or if another client has replaced its
@@ -43,10 +43,10 @@ from kvclient.errors import (
     Uncertain,
 )
 from kvproto import kv_pb2 as pb
-from kvproto.expiry import requested_expiry, stored_expiry
-from kvproto.mergeable import is_mergeable
-from kvproto.reasons import Reason
-from kvproto.visible_siblings import facts_of_message, visible_siblings
+from kvproto.formats.expiry import requested_expiry, stored_expiry
+from kvproto.formats.mergeable import is_mergeable
+from kvproto.formats.reasons import Reason
+from kvproto.policy.visible_siblings import facts_of_message, visible_siblings
 
 
 class DELETE:

@@ -25,7 +25,7 @@ from kvclient._routing.regions import RegionOptions
 from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_BYTES
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
-from kvproto.counter_writers import TOTAL_MAX
+from kvproto.policy.counter_writers import TOTAL_MAX
 
 Key: TypeAlias = str | bytes
 Value: TypeAlias = bytes | bytearray | memoryview

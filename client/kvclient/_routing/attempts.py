@@ -44,7 +44,7 @@ from kvclient._routing.router import Router
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError
 from kvclient.results import Metrics
-from kvproto.replica_answers import PENDING, REFUSED
+from kvproto.formats.replica_answers import PENDING, REFUSED
 
 TOGETHER = 128
 """The maximum number of batched gets whose replica digests are compared as one group. A group must

@@ -10,7 +10,7 @@ Invariants:
 - UNRECORDED is believed only if no other attempt under the write id can take effect.
 - A put or delete gets a new write id only if no attempt under the old one can take effect.
 
-See kvproto.conditional and docs/internals/conditional-writes.md.
+See kvproto.formats.conditional and docs/internals/conditional-writes.md.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from enum import Enum, auto
 from kvclient._base.key_names import Name
 from kvclient._routing.kinds import CONDITIONAL_READ, CONDITIONAL_WRITE
 from kvclient._routing.operation import NodeConnection, Operation
-from kvproto.conditional import (
+from kvproto.formats.conditional import (
     Action,
     Condition,
     ConditionalRequest,
@@ -28,7 +28,7 @@ from kvproto.conditional import (
     Verdict,
     encode_request,
 )
-from kvproto.reserved import LOCK_WRITE_MARK
+from kvproto.formats.reserved import LOCK_WRITE_MARK
 
 FORGOTTEN = (
     "an earlier attempt of this write may have been applied, and the key no longer has a record of "

@@ -32,8 +32,8 @@ from operator import attrgetter
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.router import Router
 from kvclient.results import Metrics
-from kvproto.hot_reads import HOT_READS, in_turn
-from kvproto.stragglers import CONCLUSIVE
+from kvproto.policy.hot_reads import HOT_READS, in_turn
+from kvproto.policy.stragglers import CONCLUSIVE
 
 BACKOFF_S = 1.0
 """Seconds for which a replica is not asked for digests after it could not give an authoritative

@@ -49,9 +49,9 @@ from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Overloaded, Unavailable, Uncertain, with_reason
 from kvclient.results import Metrics
-from kvproto.conditional import MalformedConditional, decode_result
-from kvproto.reasons import Reason
-from kvproto.timestamps import should_restamp
+from kvproto.formats.conditional import MalformedConditional, decode_result
+from kvproto.formats.reasons import Reason
+from kvproto.formats.timestamps import should_restamp
 
 _SWEEP_GAP_S = 0.005
 _SUSPECTED = ConnectionState.SUSPECTED  # cached, because looking up an enum member is slow

@@ -12,7 +12,7 @@ Invariants:
   write makes it certain.
 - A total belongs to one generation of a keyspace, and nodes refuse it in any other.
 
-kvproto.counter_writers explains why no increment is counted twice.
+kvproto.policy.counter_writers explains why no increment is counted twice.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kvclient._routing.kinds import COUNTER_TOTAL
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
 from kvclient.errors import InvalidRequest, KVError, UnknownKeyspace
-from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
+from kvproto.policy.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 COUNTERS_MAX = 16_384
 """The maximum number of counters for which a client remembers the running total of its own

@@ -29,7 +29,7 @@ class Kind:
         is_recent: Whether older nodes reject `flag` as unknown. The client then tries other nodes.
         is_conditional: Whether the key's Paxos proposer decides the operation. It then goes to the
             key's first replica and is never hedged; see `kvclient._routing.conditional`.
-        is_mergeable: Whether the write id gets the mark of `kvproto.mergeable`.
+        is_mergeable: Whether the write id gets the mark of `kvproto.formats.mergeable`.
         is_optional: Whether the call can go on without the result. The operation then fails as
             soon as one node misses its quorum, and gets only a share of the call's time.
         follows_session: Whether the request carries what the session has seen of the key.
@@ -64,7 +64,7 @@ SESSIONLESS_GET: Final = replace(OPTIONAL_GET, name="sessionless get", follows_s
 MERGEABLE_PUT: Final = replace(PUT, name="mergeable put", is_mergeable=True)
 MERGEABLE_DELETE: Final = replace(DELETE, name="mergeable delete", is_mergeable=True)
 FILL: Final = Kind("fill", flag=pb.PUT_EXPLICIT, may_restamp=False)
-"""The put of a value that `get_or_set` has computed. See `kvproto.fills`."""
+"""The put of a value that `get_or_set` has computed. See `kvproto.formats.fills`."""
 TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH, is_recent=True)
 INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
 """A caller's increment. It is not sent itself, but added to its counter's next `COUNTER_TOTAL`."""

@@ -33,8 +33,8 @@ from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-from kvproto.reasons import Reason
-from kvproto.replica_answers import ANSWERED
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import ANSWERED
 
 
 class LostWrites:

@@ -29,9 +29,9 @@ from kvclient._base.waiters import Waiter
 from kvclient._routing.kinds import Kind
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Reply
-from kvproto.concurrency import ConcurrencyLimit
-from kvproto.mergeable import mergeable_id
-from kvproto.replica_answers import UNREACHED
+from kvproto.formats.mergeable import mergeable_id
+from kvproto.formats.replica_answers import UNREACHED
+from kvproto.policy.concurrency import ConcurrencyLimit
 
 if TYPE_CHECKING:
     from kvclient._sessions.session import Session

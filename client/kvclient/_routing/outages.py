@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from kvclient.bounds import Bounds
 from kvclient.errors import Unavailable
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 _TOO_FEW = (Reason.TOO_FEW_REPLICAS, Reason.TOO_FEW_IN_REGION)
 

@@ -21,8 +21,8 @@ from kvclient._routing.operation import PUT_EXPLICIT, Operation
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
 from kvclient._sessions.write_ids import WriteIds
-from kvproto.expiry import requested_expiry
-from kvproto.mergeable import mergeable_id
+from kvproto.formats.expiry import requested_expiry
+from kvproto.formats.mergeable import mergeable_id
 
 
 class OperationPreparer:

@@ -21,8 +21,8 @@ from kvclient._base.key_names import Entry
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError, Reply, with_reason
-from kvproto.reasons import Reason
-from kvproto.replica_answers import REACHED, REFUSED, code_of
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import REACHED, REFUSED, code_of
 
 
 class Code(IntEnum):

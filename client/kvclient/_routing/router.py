@@ -3,7 +3,8 @@
 Operations that start together go to as few replicas as possible, because each network message costs
 more than an operation in it, both from the client and between nodes. The first operation of such a
 group determines the coordinator, so over time the load is spread over all replicas. The replicas of
-a hot key take turns in serving its reads (kvproto.hot_reads), until this client writes the key.
+a hot key take turns in serving its reads (kvproto.policy.hot_reads), until this client writes the
+key.
 
 A node that cannot reach a quorum for a partition is avoided for a while, for that partition only:
 in a network partition it may still reach a quorum for other keys. The nodes that it did reach are
@@ -30,9 +31,9 @@ from dataclasses import dataclass, field, replace
 from kvclient._base.key_names import Name
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient.bounds import BOUNDS, Bounds
-from kvproto.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
-from kvproto.stragglers import Stragglers
-from kvproto.token import TOKEN_BITS, token
+from kvproto.formats.token import TOKEN_BITS, token
+from kvproto.policy.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
+from kvproto.policy.stragglers import Stragglers
 
 DEFAULT_REGION = "default"
 _READY = ConnectionState.READY  # cached, because looking up an enum member is slow

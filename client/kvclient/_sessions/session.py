@@ -44,7 +44,7 @@ from kvclient._sessions.tokens import (
 )
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import InvalidRequest
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 
 CONTEXT_FORMAT = 1
 CONTEXT_HEAD_BYTES = 3

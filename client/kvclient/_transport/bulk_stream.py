@@ -23,8 +23,8 @@ from kvclient._routing.operation import NodeConnection
 from kvclient._routing.router import Router
 from kvclient._transport import codec
 from kvclient._transport.progress import TransferProgress
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import ClientEnd
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import ClientEnd
 
 log = logging.getLogger("kvclient")
 

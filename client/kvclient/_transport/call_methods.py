@@ -8,9 +8,9 @@ from typing import Generic, NamedTuple, TypeVar
 from kvclient import errors
 from kvclient.errors import KVError, with_reason
 from kvproto import kv_pb2 as pb
-from kvproto.released_texts import Carrier, decode_reason
-from kvproto.replica_answers import UNREACHED
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.formats.replica_answers import UNREACHED
+from kvproto.transport.status import Code, StreamEnded
 
 ResponseT = TypeVar("ResponseT", bound=pb.ListResponse | pb.ChangesResponse | pb.CommandsResponse)
 

@@ -23,10 +23,10 @@ from typing import Generic
 from kvclient._transport.call_methods import Method, ResponseT
 from kvclient.errors import InvalidRequest, KVError
 from kvproto import kv_pb2 as pb
-from kvproto.messages import MESSAGE_BYTES_MAX
-from kvproto.status import Code, Status, StreamEnded, Unanswered
-from kvproto.stream import ClientEnd, dial
-from kvproto.tls import TLS
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.status import Code, Status, StreamEnded, Unanswered
+from kvproto.transport.stream import ClientEnd, dial
+from kvproto.transport.tls import TLS
 
 _QUIET_S = 2.0
 """Seconds without incoming data after which the node is pinged. If it stays silent for another half

@@ -40,9 +40,9 @@ from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import ClusterReplaced, Unavailable
 from kvclient.results import Conflict, Status
 from kvproto import kv_pb2 as pb
-from kvproto.fan_out import wait_unless_down
-from kvproto.status import Code, StreamEnded
-from kvproto.tls import TLS
+from kvproto.policy.fan_out import wait_unless_down
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.tls import TLS
 
 CUT_OFF_SEED_S = 1.0
 """The longest wait, in seconds, for the other members' topologies if the seed is cut off."""

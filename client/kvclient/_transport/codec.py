@@ -38,11 +38,11 @@ from kvclient.results import (
     Sibling,
 )
 from kvproto import kv_pb2 as pb
-from kvproto.expiry import stored_expiry
-from kvproto.large import LARGE_BYTES, with_values
-from kvproto.mergeable import awaits_merge
-from kvproto.released_texts import Carrier, decode_reason
-from kvproto.visible_siblings import visible_values
+from kvproto.formats.expiry import stored_expiry
+from kvproto.formats.mergeable import awaits_merge
+from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.policy.visible_siblings import visible_values
+from kvproto.transport.large import LARGE_BYTES, with_values
 
 WIRE_FORMAT = 1
 _CONFIDENCES = tuple(Confidence)

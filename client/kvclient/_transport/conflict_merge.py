@@ -24,7 +24,7 @@ from itertools import chain
 from kvclient._transport.codec import newest_votes, sibling_of, votes_of
 from kvclient.results import Conflict, Sibling
 from kvproto import kv_pb2 as pb
-from kvproto.timestamps import are_votes_counted
+from kvproto.formats.timestamps import are_votes_counted
 
 _Name = tuple[str, bytes, bytes]
 """The keyspace, collection and key."""

@@ -20,8 +20,8 @@ from kvclient._sessions.session import Session
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient.bounds import Bounds
 from kvclient.errors import Reply, Unavailable
-from kvproto.replica_answers import PENDING
-from kvproto.tls import TLS
+from kvproto.formats.replica_answers import PENDING
+from kvproto.transport.tls import TLS
 
 LOST = (
     "an AsyncClient was garbage-collected without being closed: use `async with`, or await close()"

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TypeAlias
 
 from kvclient.errors import InvalidRequest
-from kvproto.tls import ADMIN, TLS, usual
-from kvproto.url import ClusterURL
+from kvproto.text.url import ClusterURL
+from kvproto.transport.tls import ADMIN, TLS, usual
 
 TLSOption: TypeAlias = TLS | str | Path | None
 

@@ -32,8 +32,8 @@ from kvclient._transport.unary import UnaryCaller, first_answer
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError
 from kvproto import kv_pb2 as pb
-from kvproto.reasons import Reason
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.reasons import Reason
+from kvproto.transport.status import Code, StreamEnded
 
 POLL_S = 0.5
 """The pause between two searches, and between two checks for a rollback."""

@@ -32,8 +32,8 @@ from typing import Any, Generic, TypeVar
 from kvclient._base.forks import ForkAware, leave, notice_fork, survive
 from kvclient._base.threads import Waiter
 from kvclient.errors import KVError, Timeout, Uncertain
-from kvproto.native import native_lock, native_selector, start_native_thread
-from kvproto.real_time import monotonic
+from kvproto.process.native import native_lock, native_selector, start_native_thread
+from kvproto.process.real_time import monotonic
 
 T = TypeVar("T")
 

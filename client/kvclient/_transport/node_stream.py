@@ -31,10 +31,10 @@ from kvclient._transport.progress import TransferProgress
 from kvclient.bounds import Bounds
 from kvclient.errors import PermissionDenied
 from kvproto import kv_pb2 as pb
-from kvproto.replica_answers import PENDING
-from kvproto.status import Code, StreamEnded, is_denial
-from kvproto.stream import ClientEnd, dial
-from kvproto.tls import TLS
+from kvproto.formats.replica_answers import PENDING
+from kvproto.transport.status import Code, StreamEnded, is_denial
+from kvproto.transport.stream import ClientEnd, dial
+from kvproto.transport.tls import TLS
 
 PIPELINE = "/kvnode.v1.KV/Pipeline"
 KEEPALIVE_S = 10.0

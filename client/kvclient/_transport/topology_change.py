@@ -34,10 +34,10 @@ from kvclient.errors import (
     with_reason,
 )
 from kvproto import kv_pb2 as pb
-from kvproto.reasons import Reason
-from kvproto.replica_answers import UNREACHED
-from kvproto.status import Code, Status, StreamEnded, Unanswered
-from kvproto.tls import basic
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import UNREACHED
+from kvproto.transport.status import Code, Status, StreamEnded, Unanswered
+from kvproto.transport.tls import basic
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection

@@ -5,8 +5,8 @@ from __future__ import annotations
 from kvclient._routing.router import DEFAULT_REGION, KeyspaceSettings, Member, Region, Topology
 from kvclient.results import Status
 from kvproto import kv_pb2 as pb
-from kvproto.url import ForwardedSeeds
-from kvproto.usage import node_usage
+from kvproto.policy.usage import node_usage
+from kvproto.text.url import ForwardedSeeds
 
 
 def as_reached(message: pb.Topology, seeds: tuple[str, ...]) -> pb.Topology:

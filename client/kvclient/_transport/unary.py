@@ -19,11 +19,11 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from kvclient._routing.retry import WAS_CLOSED
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
 from kvproto import kv_pb2 as pb
-from kvproto.reasons import Reason
-from kvproto.replica_answers import PENDING, UNREACHED
-from kvproto.status import Code, Status, StreamEnded, is_denial, login_failure
-from kvproto.stream import call_unary
-from kvproto.tls import TLS
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import PENDING, UNREACHED
+from kvproto.transport.status import Code, Status, StreamEnded, is_denial, login_failure
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import TLS
 
 CONFLICTS_A_PAGE = 500
 

@@ -30,8 +30,8 @@ from kvclient.testing.files import KitError
 from kvclient.testing.nemesis import Event
 from kvclient.testing.process import NodeProcess
 from kvclient.testing.schedule import NEWCOMERS, Fault
-from kvproto.change_syntax import AND, parted
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
+from kvproto.text.change_syntax import AND, parted
 
 CHANGE_S = 180.0
 PASSING = "passing"

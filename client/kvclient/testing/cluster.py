@@ -66,8 +66,8 @@ from kvclient.testing.shapes import (
     groups_of,
     region_delays,
 )
-from kvproto.tls import usual
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
+from kvproto.transport.tls import usual
 
 NODES_MAX = 50
 READY_S = 60.0

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from kvclient._api.async_client import AsyncClient
 from kvclient.errors import KVError
 from kvclient.results import ReplicaReport
-from kvproto.replica_answers import ANSWERED
+from kvproto.formats.replica_answers import ANSWERED
 
 READERS = 64
 _PAUSE_S = 0.2

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from kvclient.results import WriteResult
 from kvclient.testing.files import KitError, NodeFiles
 from kvproto import kv_pb2
-from kvproto.status import StreamEnded
-from kvproto.stream import call_unary
-from kvproto.tls import usual
+from kvproto.transport.status import StreamEnded
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import usual
 
 _TIMEOUT_S = 30.0
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
-from kvproto.url import VARIABLE
+from kvproto.text.url import VARIABLE
 
 
 def use(*, certs: Path | str | None = None, url: str | None = None) -> Callable[[], None]:

@@ -28,7 +28,7 @@ from kvclient.testing.call_faults.reports import naming_the_fault
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.probes import lacks
 from kvclient.testing.shared import SharedCluster
-from kvproto.url import from_environment, read_url
+from kvproto.text.url import from_environment, read_url
 
 _CLUSTER = pytest.StashKey[Cluster]()
 _SHARED = pytest.StashKey[SharedCluster]()

@@ -17,9 +17,9 @@ from typing import BinaryIO
 from kvclient.testing.files import KitError
 from kvclient.testing.process import NodeProcess
 from kvproto import kv_pb2 as pb
-from kvproto.status import StreamEnded
-from kvproto.stream import call_unary
-from kvproto.tls import load
+from kvproto.transport.status import StreamEnded
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import load
 
 _STATUS_S = 5.0
 _COMMAND_S = 30.0

@@ -27,11 +27,11 @@ from typing import Literal, TypeAlias
 
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, NodeFiles
 from kvclient.testing.ports import HTTP_PORT_OFFSET
-from kvproto.ready_probe import ReadyResponse, probe_ready
-from kvproto.reasons import Reason
-from kvproto.released_texts import Carrier, decode_reason
-from kvproto.signals import deferred
-from kvproto.tls import TLS
+from kvproto.formats.reasons import Reason
+from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.process.signals import deferred
+from kvproto.transport.ready_probe import ReadyResponse, probe_ready
+from kvproto.transport.tls import TLS
 
 END_S = 20.0
 """Seconds that a node may take to finish its requests, sync and exit."""

@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 from kvclient.testing.files import KitError, NodeFiles
 from kvclient.testing.links import Links
 from kvclient.testing.shapes import Flow
-from kvproto.tls import TLS
-from kvproto.url import format_url
+from kvproto.text.url import format_url
+from kvproto.transport.tls import TLS
 
 _CONNECTIONS = 4_096
 """The most connections from one route to one node. Connection pools need more than peers do."""

@@ -16,7 +16,7 @@ from kvclient._base import observers
 from kvclient.testing import environment
 from kvclient.testing.cluster import Cluster
 from kvclient.testing.files import KitError
-from kvproto.url import read_url
+from kvproto.text.url import read_url
 
 
 class SharedCluster:

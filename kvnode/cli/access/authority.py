@@ -3,7 +3,7 @@
     ca.key          the key that signs; it stays where it was created
     ca.next.key     the key of the next authority, during a rotation
     certs/ca.crt    every authority that nodes and clients trust
-    certs/<name>.crt, <name>.key    a node or a user, identified by a URI (kvproto.tls)
+    certs/<name>.crt, <name>.key    a node or a user, identified by a URI (kvproto.transport.tls)
 
 Each file is replaced atomically, and files are written in such an order that running an interrupted
 command again completes it. New keys are readable only by their owner. A renewed certificate keeps
@@ -34,7 +34,7 @@ from kvnode.runtime.access.certificate_checks import (
     read_certificates,
 )
 from kvnode.storage.durable import make_folder, remove_file, write_file
-from kvproto.tls import AUTHORITY, AUTHORITY_KEY, NODE_URI, USER_URI, node_name, read_file
+from kvproto.transport.tls import AUTHORITY, AUTHORITY_KEY, NODE_URI, USER_URI, node_name, read_file
 
 KEY, NEXT_KEY = AUTHORITY_KEY, "ca.next.key"
 OWN_DAYS = 3_650

@@ -15,7 +15,7 @@ from kvnode.cli.argument_types import (
     peer,
 )
 from kvnode.cli.arguments import Command
-from kvproto.tls import NODE_DOMAIN, PLAIN_USER
+from kvproto.transport.tls import NODE_DOMAIN, PLAIN_USER
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 

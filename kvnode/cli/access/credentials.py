@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.errors import UsageError
-from kvproto.url import VARIABLE, ClusterURL
+from kvproto.text.url import VARIABLE, ClusterURL
 
 CERTS, USER, PASSWORD = "KVNODE_CERTS", "KVNODE_USER", "KVNODE_PASSWORD"
 

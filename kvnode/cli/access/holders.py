@@ -17,7 +17,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.lifecycle import cluster_key
 from kvnode.runtime.access.certificate_checks import describe, identity, read_certificates
 from kvnode.runtime.settings.toml import NODE_ID
-from kvproto.tls import ADMIN, AUTHORITY, NODE_URI, PLAIN_USER, USER_URI
+from kvproto.transport.tls import ADMIN, AUTHORITY, NODE_URI, PLAIN_USER, USER_URI
 
 
 def find_holders(

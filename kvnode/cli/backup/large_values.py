@@ -24,7 +24,7 @@ from kvnode.cli.backup.replaced_keys import RecordSource, unmixed_records
 from kvnode.cli.backup.typed_keys import without_deleted_members
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.versions.saved import SavedVersion, is_saved_header, packed, saved_versions
-from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, split
+from kvproto.formats.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, split
 
 
 class Source(RecordSource, Protocol):

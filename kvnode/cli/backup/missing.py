@@ -34,8 +34,8 @@ from kvnode.cli.progress import Lines, Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
 from kvnode.core.versions.saved import is_saved_header, packed, saved_contents
 from kvproto import kv_pb2
-from kvproto.mergeable import is_mergeable
-from kvproto.parts import MANIFEST_MARK, Card, Manifest, is_part_key
+from kvproto.formats.mergeable import is_mergeable
+from kvproto.formats.parts import MANIFEST_MARK, Card, Manifest, is_part_key
 
 
 @dataclass

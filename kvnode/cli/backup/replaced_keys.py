@@ -23,7 +23,7 @@ from kvnode.cli.data.spool import Spool
 from kvnode.cli.data.whole_keys import KeyChanged, KeyPage, is_replaced, read_whole_async
 from kvnode.core.constants import SLICE_BUSY
 from kvnode.core.versions.saved import header_of, is_saved_header, saved_contents
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.timestamps import ms_of_hlc
 
 _RECENT_S = 10
 """A command that has deleted a key this recently may still be writing the key's new members."""

@@ -44,8 +44,8 @@ from kvnode.core.versions.saved import (
     packed,
     saved_versions,
 )
-from kvproto.expiry import requested_expiry
-from kvproto.replica_answers import PENDING, UNREACHED
+from kvproto.formats.expiry import requested_expiry
+from kvproto.formats.replica_answers import PENDING, UNREACHED
 
 
 class Store(Protocol):

@@ -38,9 +38,9 @@ from kvnode.core.versions.saved import (
     saved_contents,
 )
 from kvnode.core.versions.types.header import Header
-from kvproto.expiry import stored_expiry
-from kvproto.parts import is_part_key
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.expiry import stored_expiry
+from kvproto.formats.parts import is_part_key
+from kvproto.formats.timestamps import ms_of_hlc
 
 _SEGMENTS_A_ROUND = 4
 """A restore proceeds in rounds, and a resumed one skips those that are complete."""

@@ -18,9 +18,9 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvclient._calls.raw_keyspace import SavedRecord
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.saved import is_saved_value, saved_contents
-from kvproto.parts import is_part_key
-from kvproto.typed_keys import MEMBER_MARK
+from kvproto.formats.parts import is_part_key
 
 SEGMENT_LEAST = 1 << 20
 SEGMENT_MOST = 16 << 20

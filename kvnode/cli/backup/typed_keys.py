@@ -19,6 +19,7 @@ from contextlib import aclosing
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.segments import is_member
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType, type_of_member
 from kvnode.core.versions.saved import (
     header_of,
     is_saved_header,
@@ -29,7 +30,6 @@ from kvnode.core.versions.saved import (
 )
 from kvnode.core.versions.types.header import Header
 from kvnode.redis.typed.zsets.layout import INDEX, INDEX_END, entry_of
-from kvproto.typed_keys import MEMBER_MARK, KeyType, type_of_member
 
 
 async def without_deleted_members(

@@ -16,7 +16,7 @@ from kvnode.cli.argument_types import (
 )
 from kvnode.cli.arguments import CHANGE_WORDS, Command
 from kvnode.cli.errors import nearest
-from kvproto.sizes import parse_size
+from kvproto.text.sizes import parse_size
 
 RESOLVE = ("majority", "newest", "siblings")
 

@@ -23,9 +23,9 @@ from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, describe_error, nearest
 from kvnode.cli.repair import hints
 from kvproto import kv_pb2
-from kvproto.formatting import size
-from kvproto.tls import usual
-from kvproto.usage import Usage, cluster_usage
+from kvproto.policy.usage import Usage, cluster_usage
+from kvproto.text.formatting import size
+from kvproto.transport.tls import usual
 
 _CHANGE_S = 10.0
 """The maximum time, in seconds, to wait for the nodes to agree on a change, even if --timeout is

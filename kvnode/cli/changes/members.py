@@ -24,7 +24,7 @@ from kvnode.cli.changes.new_nodes import NewNodes
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, UsageError
 from kvproto import kv_pb2
-from kvproto.change_syntax import AND, parted, read_changes
+from kvproto.text.change_syntax import AND, parted, read_changes
 
 _COLUMNS = ("node", "copies", "receives", "free after")
 

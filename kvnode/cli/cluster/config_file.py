@@ -23,7 +23,7 @@ from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.ignored import ignored_settings
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 
 _LIMITS = re.compile(r"^\s*\[\s*limits\s*\]", re.MULTILINE)
 

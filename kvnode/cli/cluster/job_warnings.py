@@ -11,7 +11,8 @@ from kvnode.cli import admin_rpc
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
-from kvproto import failed_jobs, kv_pb2
+from kvnode.reports import failed_jobs
+from kvproto import kv_pb2
 
 _POLL_EVERY_S = 5.0
 

@@ -20,8 +20,8 @@ from kvnode.lifecycle import cluster_key
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.durable import write_file
-from kvproto.reasons import Reason
-from kvproto.tls import AUTHORITY, TLS, node_files
+from kvproto.formats.reasons import Reason
+from kvproto.transport.tls import AUTHORITY, TLS, node_files
 
 _CERTS = "certs"
 

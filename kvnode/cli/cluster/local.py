@@ -54,7 +54,7 @@ from kvnode.lifecycle import routes
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import make_folder, write_file
-from kvproto.tls import AUTHORITY, TLS
+from kvproto.transport.tls import AUTHORITY, TLS
 
 if TYPE_CHECKING:
     from kvnode.cli.cluster.network import Network

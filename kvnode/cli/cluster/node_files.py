@@ -19,8 +19,8 @@ from kvnode.lifecycle.routes import RouteFile
 from kvnode.runtime.settings.config import ClusterConfig, NodeConfig
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, http_address
 from kvnode.runtime.sockets import listen
-from kvproto.ready_probe import ReadyResponse, probe_ready
-from kvproto.tls import TLS
+from kvproto.transport.ready_probe import ReadyResponse, probe_ready
+from kvproto.transport.tls import TLS
 
 JOINING_SUFFIX = ".waits"
 """The suffix of a marker file for a local node that has been created but has not joined yet."""

@@ -7,8 +7,9 @@ from collections.abc import Iterator, Sequence
 from kvnode.cli.errors import CommandError, UsageError, nearest
 from kvnode.core.ring.availability import LostQuorums, lost_quorums
 from kvnode.core.ring.topology import Topology
-from kvproto import ailments, kv_pb2
-from kvproto.formatting import abridged, count, listed
+from kvnode.reports import ailments
+from kvproto import kv_pb2
+from kvproto.text.formatting import abridged, count, listed
 
 
 def require_quorums(

@@ -30,9 +30,10 @@ from kvnode.core.ring.layout_report import (
 )
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import DEFAULT_REGION
+from kvnode.reports import ailments, reachability, region_links
 from kvnode.runtime.topology_codec import decode_topology
-from kvproto import ailments, kv_pb2, reachability, region_links
-from kvproto.formatting import abridged, listed
+from kvproto import kv_pb2
+from kvproto.text.formatting import abridged, listed
 
 STARTING_S = 10.0
 """A node that does not respond is shown as "starting" until its process is this many seconds old,

@@ -25,10 +25,10 @@ from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.common_flags import DefaultTimeout
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
-from kvproto.address import split_address
-from kvproto.connection_race import connect_first
-from kvproto.resolver import Unresolved, resolve
-from kvproto.url import VARIABLE
+from kvproto.text.address import split_address
+from kvproto.text.url import VARIABLE
+from kvproto.transport.connection_race import connect_first
+from kvproto.transport.resolver import Unresolved, resolve
 
 if TYPE_CHECKING:
     import kvclient

@@ -31,8 +31,8 @@ from kvnode.cli.cluster.starting import wait_started, warn_of_ignored_settings
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
-from kvproto.tls import AUTHORITY_KEY
-from kvproto.url import VARIABLE, format_url
+from kvproto.text.url import VARIABLE, format_url
+from kvproto.transport.tls import AUTHORITY_KEY
 
 _WATCH_S = 0.1
 _ORIGINAL_FILE = f"{CONFIG_FILE}.original"

@@ -13,10 +13,12 @@ from kvnode.cli import admin_rpc, interrupts
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
-from kvproto import ailments, kv_pb2, reachability, stream
-from kvproto.expiry import NEVER
-from kvproto.status import Code, StreamEnded, Unanswered
-from kvproto.tls import usual
+from kvnode.reports import ailments, reachability
+from kvproto import kv_pb2
+from kvproto.formats.expiry import NEVER
+from kvproto.transport import stream
+from kvproto.transport.status import Code, StreamEnded, Unanswered
+from kvproto.transport.tls import usual
 
 _METHOD = "/kvnode.v1.KV/Increment"
 

@@ -1,7 +1,8 @@
 """`kvnode load` and `kvnode verify`: store a directory of files, and compare it with the store.
 
 At most --jobs requests are in flight, each with at most one part of a file, so memory use is
-bounded by jobs x 512 KiB for files of any size. kvproto.parts defines the format of large values.
+bounded by jobs x 512 KiB for files of any size. kvproto.formats.parts defines the format of large
+values.
 
 Invariants:
 - A manifest is written only after all of its parts are acknowledged.
@@ -30,8 +31,8 @@ from kvnode.cli.data.walk import Changed, File, Found, Reader, walk
 from kvnode.cli.errors import FAILED
 from kvnode.cli.progress import Progress, progress
 from kvnode.core.settings import Limits
-from kvproto.parts import PART_BYTES, BadManifest, Card, Manifest, digest, split, whole
-from kvproto.uploads import manifest_of
+from kvnode.runtime.uploads import manifest_of
+from kvproto.formats.parts import PART_BYTES, BadManifest, Card, Manifest, digest, split, whole
 
 SHOWN_MAX = 20
 GIVE_UP_AFTER = 100

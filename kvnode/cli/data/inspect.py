@@ -16,6 +16,7 @@ from kvnode.cli.cluster.node_files import LocalNode
 from kvnode.cli.errors import FAILED, CommandError, UsageError, nearest
 from kvnode.core.base.batch import Family
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.dvvset import Context, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER, CounterState
@@ -25,8 +26,7 @@ from kvnode.storage.data_directory import MEMORY_STATE, read_identity
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import Reader, ReadFailure
 from kvproto import kv_pb2
-from kvproto.expiry import stored_expiry
-from kvproto.typed_keys import KeyType
+from kvproto.formats.expiry import stored_expiry
 
 
 def inspect(arguments: Arguments) -> int:

@@ -22,7 +22,7 @@ from kvnode.cli.cluster import target
 from kvnode.cli.data import conditional, notes
 from kvnode.cli.data.resolution import VOTES_NOTE, shown_outcomes, shown_rule
 from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
-from kvproto.sibling_outcomes import resolve_of
+from kvnode.reports.sibling_outcomes import resolve_of
 
 _INPUT_MAX = 64 * 1024 * 1024
 """The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 from kvclient.results import Sibling
 from kvnode.cli import terminal
-from kvproto.formatting import plain_rule
-from kvproto.sibling_outcomes import Contender, Outcome, outcomes
+from kvnode.reports.sibling_outcomes import Contender, Outcome, outcomes
+from kvproto.text.formatting import plain_rule
 
 VOTES_NOTE = (
     "A replica votes for a version by accepting it from the write's coordinator, not by repair."

@@ -31,7 +31,7 @@ from kvnode.cli.exports.rows import (
     Row,
 )
 from kvnode.core.constants import KEY_BYTES_MAX
-from kvproto.typed_keys import KeyType
+from kvnode.core.typed_keys import KeyType
 
 Record = Mapping[str, Any]
 _LISTED_MAX = 40

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports import expiry
-from kvproto.typed_keys import KeyType
+from kvnode.core.typed_keys import KeyType
 
 KEY, VALUE, EXPIRES, COLLECTION, TTL = "key", "value", "expires", "collection", "ttl"
 BASE64 = "_base64"

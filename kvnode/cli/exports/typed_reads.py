@@ -21,9 +21,9 @@ from kvclient._routing.outages import QuorumLost
 from kvnode.cli.data.spool import Spool
 from kvnode.cli.data.whole_keys import KeyChanged, KeyPage, read_whole
 from kvnode.cli.exports.rows import Missing, Row
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.protocol.replies import float_text
-from kvproto.reasons import Reason
-from kvproto.typed_keys import KeyType
+from kvproto.formats.reasons import Reason
 
 _KEYS_AT_ONCE = 32
 _PAGE_MEMBERS = 1_000

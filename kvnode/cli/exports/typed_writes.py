@@ -20,7 +20,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.cli.exports.rows import Row
 from kvnode.cli.exports.seen_keys import SeenKeys
 from kvnode.cli.progress import Progress
-from kvproto.typed_keys import KeyType
+from kvnode.core.typed_keys import KeyType
 
 _BATCH_MEMBERS, _BATCH_SIZE = 256, 1 << 19
 """A batch ends at this many rows or bytes, but never within an entry of a stream."""

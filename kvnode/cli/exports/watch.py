@@ -21,7 +21,7 @@ from kvnode.cli.errors import CommandError, UsageError
 from kvnode.cli.exports.json_lines import is_text
 from kvnode.cli.exports.rows import KEY, VALUE, Row, fields_of
 from kvnode.storage.durable import sync_open, write_file
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 
 def watch(arguments: Arguments) -> int:

@@ -18,7 +18,8 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 from kvnode.cli.errors import CommandError
-from kvproto import ailments, kv_pb2
+from kvnode.reports import ailments
+from kvproto import kv_pb2
 
 Ledgers = dict[str, tuple[kvclient.HintLedger, ...] | None]
 

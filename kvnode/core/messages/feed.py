@@ -13,7 +13,7 @@ from typing import NamedTuple
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages.results import GetResult
 from kvnode.core.ring.topology import Keyspace
-from kvproto.typed_keys import KeyType
+from kvnode.core.typed_keys import KeyType
 
 
 class ChangesRequest(NamedTuple):

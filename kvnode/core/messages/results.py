@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from kvnode.core.base.codes import ErrorCode, Outcome
 from kvnode.core.versions.types.header import Header
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 NodeNumber = int
 

@@ -17,7 +17,7 @@ from kvnode.core.base.codes import Status
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
-from kvproto.typed_keys import KeyType
+from kvnode.core.typed_keys import KeyType
 
 
 class ScanDetail(IntEnum):

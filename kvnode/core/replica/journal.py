@@ -42,6 +42,7 @@ from kvnode.core.replica.journal_format import (
 from kvnode.core.replica.journal_origin import JournalOrigin
 from kvnode.core.replica.leaves import fingerprint
 from kvnode.core.ring.topology import Topology
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import (
@@ -53,7 +54,6 @@ from kvnode.core.versions.record import (
     only_extension,
 )
 from kvnode.core.versions.types.table import ruling_proposal, type_of
-from kvproto.typed_keys import MEMBER_MARK
 
 BLOCK_ENTRIES = 128
 """The most entries in one stored block. A turn that changes more keys writes several blocks."""

@@ -16,7 +16,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import FOREVER, decode
 from kvnode.core.versions.types.table import visible
-from kvproto.parts import MANIFEST_MARK
+from kvproto.formats.parts import MANIFEST_MARK
 
 
 class LargeValue(NamedTuple):

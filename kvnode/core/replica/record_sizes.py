@@ -15,7 +15,7 @@ from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.layout import META, TOMBSTONE, metadata_end
 from kvnode.core.versions.record import FOREVER, decode
 from kvnode.core.versions.types.table import visible
-from kvproto.parts import MANIFEST_BYTES, MANIFEST_MARK, BadManifest, Manifest, split
+from kvproto.formats.parts import MANIFEST_BYTES, MANIFEST_MARK, BadManifest, Manifest, split
 
 _LIFETIME_BITS = 7
 

@@ -36,7 +36,7 @@ from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import losers_to, rule_for
 from kvnode.core.versions.types.table import is_convergent
-from kvproto.mergeable import is_mergeable
+from kvproto.formats.mergeable import is_mergeable
 
 CROWDED_OUT = "newer; the key had more concurrent versions than are kept"
 REPLACED_CONDITIONALLY = "a conditional call took the winning value as the current one"

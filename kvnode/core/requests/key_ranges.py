@@ -10,7 +10,7 @@ from __future__ import annotations
 from kvnode.core.keys import encode_key, head_of, members_of
 from kvnode.core.messages.scans import KeyRange
 from kvnode.core.ring.topology import Keyspace
-from kvproto.typed_keys import MemberKey
+from kvnode.core.typed_keys import MemberKey
 
 _FIRST = bytes(8)
 """The lowest token (key hash), with which the range of all storage keys begins."""

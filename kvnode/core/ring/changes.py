@@ -60,8 +60,8 @@ from kvnode.core.ring.user_changes import AlterUser as AlterUser
 from kvnode.core.ring.user_changes import CreateUser as CreateUser
 from kvnode.core.ring.user_changes import RemoveUser as RemoveUser
 from kvnode.core.ring.user_changes import UserChange, with_user
-from kvproto.formatting import listed
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
+from kvproto.text.formatting import listed
 
 DEFAULT_KEYSPACE = "default"
 FLUSH_ID_PREFIX = b"flush of keyspaces "

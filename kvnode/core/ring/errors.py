@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvproto.reasons import ErrorWithReason
+from kvproto.formats.reasons import ErrorWithReason
 
 
 class InvalidChange(ErrorWithReason):

@@ -34,7 +34,7 @@ from kvnode.core.ring.quorums import Scope, quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, Member, Topology
 from kvnode.core.ring.types import VACANT, PreferenceList
 from kvnode.core.ring.vacancies import under_replicated
-from kvproto.formatting import listed
+from kvproto.text.formatting import listed
 
 FULL = 0.8
 """The highest sustainable load, as the fraction of time that a node's main thread is busy.

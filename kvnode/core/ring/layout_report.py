@@ -18,7 +18,7 @@ from kvnode.core.ring.quorums import Scope, quorums
 from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import PreferenceList
-from kvproto.formatting import count
+from kvproto.text.formatting import count
 
 UNEVEN = 0.1
 """A plan warns if one node gets this much more for its weight than another."""

@@ -25,7 +25,7 @@ from kvnode.core.ring.member_status import Unproven
 from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Member, MemberState, NodeId, RegionState
-from kvproto.formatting import count, listed
+from kvproto.text.formatting import count, listed
 
 
 class AddNode(NamedTuple):

@@ -37,7 +37,7 @@ from kvnode.core.ring.types import (
     TransferStage,
     moved_up,
 )
-from kvproto.formatting import count, listed, size
+from kvproto.text.formatting import count, listed, size
 
 _STEPS_S = 2.0
 """The fixed overhead of a rebalancing in seconds, even with no data: it takes several topology

@@ -37,7 +37,7 @@ from kvnode.core.ring.types import (
     TransferStage,
 )
 from kvnode.core.ring.vacancies import vacancies_last
-from kvproto.formatting import abridged, listed
+from kvproto.text.formatting import abridged, listed
 
 Place = tuple[int, int]
 """A (partition, owner's node number) pair."""

@@ -1,4 +1,4 @@
-"""Drops a computed value of a cache (a fill, kvproto.fills) that a concurrent write invalidates.
+"""Drops a cache's computed value (kvproto.formats.fills) that a concurrent write invalidates.
 
 A fill ranks by its floor, and any other version by its timestamp. A fill is dropped if a sibling
 ranks higher, so it causes no conflict with an invalidation or with another fill.
@@ -14,7 +14,7 @@ from collections.abc import Iterable
 
 from kvnode.core.versions.dvvset import Dot, Version
 from kvnode.core.versions.hlc import Timestamp
-from kvproto.fills import floor_of
+from kvproto.formats.fills import floor_of
 
 
 def is_invalidated(write_id: bytes, concurrent: Iterable[Version]) -> bool:

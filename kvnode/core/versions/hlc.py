@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import NewType
 
-from kvproto.timestamps import LOGICAL_BITS as LOGICAL_BITS
+from kvproto.formats.timestamps import LOGICAL_BITS as LOGICAL_BITS
 
 Timestamp = NewType("Timestamp", int)
 """A hybrid logical timestamp: (milliseconds since 1970 << 16) | logical counter."""

@@ -16,7 +16,7 @@ import struct
 from typing import NamedTuple
 
 from kvnode.core.versions.hlc import LOGICAL_BITS
-from kvproto.conditional import Verdict
+from kvproto.formats.conditional import Verdict
 
 RECEIPTS_MAX = 256
 """The maximum number of receipts that a key keeps."""

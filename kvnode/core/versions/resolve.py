@@ -35,9 +35,9 @@ from kvnode.core.keys import is_member
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.types.table import type_of
-from kvproto.mergeable import is_mergeable
-from kvproto.timestamps import are_votes_counted
-from kvproto.visible_siblings import SiblingFacts, visible_siblings
+from kvproto.formats.mergeable import is_mergeable
+from kvproto.formats.timestamps import are_votes_counted
+from kvproto.policy.visible_siblings import SiblingFacts, visible_siblings
 
 EVICTION_MARK = b"\0lru"
 """The start of the write id of an eviction's tombstone, which has the evicted value's timestamp."""
@@ -102,8 +102,9 @@ def is_open(record: Record) -> bool:
 def awaits_merge(record: Record, now_ms: int) -> bool:
     """Return whether a client must merge the record's siblings, so that none may be removed.
 
-    That is the case while a version of a mergeable write (kvproto.mergeable) has not expired. The
-    other siblings stay too, because the write may not have seen the value that it was to change.
+    That is the case while a version of a mergeable write (kvproto.formats.mergeable) has not
+    expired. The other siblings stay too, because the write may not have seen the value that it was
+    to change.
     """
     return any(_facts_of(one, now_ms).awaits_merge for one in record.versions)
 

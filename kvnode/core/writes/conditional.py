@@ -12,8 +12,8 @@ from typing import NamedTuple
 from kvnode.core.base.codes import ErrorCode
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.writes.operation import Operation
-from kvproto.conditional import Action, ConditionalRequest, decode_request, encode_request
-from kvproto.reasons import Reason
+from kvproto.formats.conditional import Action, ConditionalRequest, decode_request, encode_request
+from kvproto.formats.reasons import Reason
 
 
 class Declined(NamedTuple):

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, COUNTER_WRITERS_KEPT, EXPIRES_MS_MAX
 from kvnode.core.keys import is_member
 from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.typed_keys import wrong_type
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, Record, covers_all
 from kvnode.core.versions.record import EncodedChange, compiled, decode_pairs, vector_of
 from kvnode.core.versions.types.counter import (
@@ -40,9 +41,8 @@ from kvnode.core.writes.operation import (
     Site,
     WriteOutcome,
 )
-from kvproto.counter_writers import writer_end_ms
-from kvproto.reasons import Reason
-from kvproto.typed_keys import wrong_type
+from kvproto.formats.reasons import Reason
+from kvproto.policy.counter_writers import writer_end_ms
 
 _split = struct.Struct(">QQ").unpack
 """Splits an increment's write id into the writer's id and the increment's sequence number."""

@@ -1,9 +1,10 @@
 """Decides whether a key of a backup is missing, and how it returns without displacing any write.
 
-A restored value replaces only the absence that was read. It is written as a fill (kvproto.fills),
-so a replica drops it wherever it meets a concurrent write. Counters and headers merge by timestamp
-instead, so the value is also *backdated*. It cannot keep its original timestamp, because that is
-older than its delete, and replicas remember a delete for a while after they have purged it.
+A restored value replaces only the absence that was read. It is written as a fill
+(kvproto.formats.fills), so a replica drops it wherever it meets a concurrent write. Counters and
+headers merge by timestamp instead, so the value is also *backdated*. It cannot keep its original
+timestamp, because that is older than its delete, and replicas remember a delete for a while after
+they have purged it.
 
 A typed key is restored by many writes. Meanwhile its header is *open*: the logical counter of
 `retired` has a reserved value. Only an open key accepts restored members. A later restore therefore
@@ -16,10 +17,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import blake2b
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.types.header import Header, cleared_by
-from kvproto.mergeable import MERGEABLE_MARK, is_mergeable
-from kvproto.timestamps import LOGICAL_BITS, ms_of_hlc
-from kvproto.typed_keys import KeyType
+from kvproto.formats.mergeable import MERGEABLE_MARK, is_mergeable
+from kvproto.formats.timestamps import LOGICAL_BITS, ms_of_hlc
 
 _OPEN = 0xA5A5
 _SIBLING_MARK = b"\0rst"

@@ -25,8 +25,8 @@ from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.record import EncodedChange
-from kvproto.reasons import ErrorWithReason
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.reasons import ErrorWithReason
+from kvproto.formats.timestamps import ms_of_hlc
 
 
 class InvalidWrite(ErrorWithReason):

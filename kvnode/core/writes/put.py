@@ -41,7 +41,7 @@ from kvnode.core.writes.operation import (
     Site,
     WriteOutcome,
 )
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 _put_encoded = compiled("apply_put")
 

@@ -31,7 +31,7 @@ from kvnode.core.ring.types import KEYSPACE_SETTINGS
 from kvnode.redis.protocol.arguments import integer
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.runtime.clock import now_us
-from kvproto.formatting import listed
+from kvproto.text.formatting import listed
 
 _AGREEMENT_S = 10.0
 """The seconds in which the members must agree on a change."""

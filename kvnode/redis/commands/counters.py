@@ -14,7 +14,7 @@ from kvnode.redis.values import floats, increments
 from kvnode.redis.values.access import checked
 from kvnode.redis.values.rewrites import Target, rewrite
 from kvnode.redis.values.stored import Update, decode, length_of, read_range, store
-from kvproto.counter_writers import TOTAL_MAX
+from kvproto.policy.counter_writers import TOTAL_MAX
 
 _TOTAL_DIGITS = len(str(TOTAL_MAX))
 _AS_INCR = "The differences of INCR apply."

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvnode.core.ring.rights import Role
+from kvnode.core.typed_keys import KeyType, type_in
 from kvnode.redis.commands.key_copies import run_handler
 from kvnode.redis.execution.rights import Denied
 from kvnode.redis.execution.table import READS, Availability, Keys, Order, command
@@ -19,7 +20,6 @@ from kvnode.redis.typed.keys import Span, TypedKey
 from kvnode.redis.values.access import checked
 from kvnode.redis.values.headers import header_read
 from kvnode.redis.values.stored import decode, length_of
-from kvproto.typed_keys import KeyType, type_in
 
 SAMPLES_MAX = 16
 """The most members from whose sizes that of a typed key is estimated."""

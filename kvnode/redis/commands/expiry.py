@@ -24,7 +24,7 @@ from kvnode.redis.values import times
 from kvnode.redis.values.access import checked
 from kvnode.redis.values.headers import find_keys, retire_if_empty
 from kvnode.runtime.clients.requests import Write
-from kvproto.expiry import NEVER, stored_expiry
+from kvproto.formats.expiry import NEVER, stored_expiry
 
 
 def _sets_ttl(name: str) -> Callable[[Handler], Handler]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.constants import KEY_BYTES_MAX
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.writes.counters import restart_id
 from kvnode.redis.execution.table import (
     ONE_KEY,
@@ -45,8 +46,7 @@ from kvnode.redis.values import floats, increments
 from kvnode.redis.values.access import for_writer
 from kvnode.redis.values.rewrites import Target
 from kvnode.redis.values.stored import Update
-from kvproto.expiry import NEVER
-from kvproto.typed_keys import MEMBER_MARK, KeyType
+from kvproto.formats.expiry import NEVER
 
 _ALL = Span(KeyType.HASH.letter)
 _FIELD_AT = len(_ALL.prefix) + ID_BYTES

@@ -8,6 +8,7 @@ from __future__ import annotations
 from types import GeneratorType
 from typing import Any, NamedTuple
 
+from kvnode.core.typed_keys import KeyType, type_in
 from kvnode.core.writes.touch import Touch
 from kvnode.redis.execution.admission import admit_result
 from kvnode.redis.execution.dispatch import find_command
@@ -27,9 +28,8 @@ from kvnode.redis.values.headers import find_keys, header_read
 from kvnode.redis.values.rewrites import write_if
 from kvnode.redis.values.stored import content, store
 from kvnode.runtime.clients.requests import Write
-from kvproto.conditional import Condition
-from kvproto.expiry import requested_expiry
-from kvproto.typed_keys import KeyType, type_in
+from kvproto.formats.conditional import Condition
+from kvproto.formats.expiry import requested_expiry
 
 _LAST = b"%d" % STORED_MEMBERS_MAX
 """The rank of the first member beyond the limit."""

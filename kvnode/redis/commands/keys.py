@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.writes.put import Delete
 from kvnode.redis.commands.databases import select
 from kvnode.redis.commands.key_copies import read_copy, write_copy
@@ -32,7 +33,6 @@ from kvnode.redis.values.access import checked, distinct
 from kvnode.redis.values.headers import find_keys
 from kvnode.redis.values.latching import widen_latches
 from kvnode.runtime.clients.requests import Write
-from kvproto.typed_keys import KeyType
 
 TYPE_NAMES: Final = {
     None: Status("string"),

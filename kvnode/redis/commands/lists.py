@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.keys import encode_key
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.table import (
     MOVES,
     ONE_KEY,
@@ -30,8 +31,7 @@ from kvnode.redis.typed.homes import Procedure, call_home
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import procedures, takers
 from kvnode.redis.typed.summaries import SKIP_COST
-from kvproto.reasons import Reason
-from kvproto.typed_keys import KeyType
+from kvproto.formats.reasons import Reason
 
 POP_ITEMS_MAX = 10_000
 """The most items that one pop takes, whatever its count."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvnode.core.messages.events import Failure, Outcome
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.admission import admit_result
 from kvnode.redis.execution.table import (
     ALL_KEYS,
@@ -54,8 +55,7 @@ from kvnode.redis.typed.set_algebra import Operator
 from kvnode.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import ConditionalCall, Decision, Request
-from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
-from kvproto.typed_keys import KeyType
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
 
 _ALL = Span(KeyType.SET.letter)
 _POP_AMONG = 16

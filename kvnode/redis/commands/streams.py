@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final, NamedTuple
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.table import ONE_KEY, READS, WRITES, Availability, Keys, Order, command
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, sleep
 from kvnode.redis.protocol.arguments import INT64_MAX, integer, syntax_error
@@ -35,7 +36,6 @@ from kvnode.redis.typed.stream_writes import (
     stream_trim,
 )
 from kvnode.redis.typed.summaries import SIZE_COST
-from kvproto.typed_keys import KeyType
 
 APPROXIMATE_TRIM_ADDS = 100
 """XADD with `MAXLEN ~` and a length above this trims once in this many calls, on average."""

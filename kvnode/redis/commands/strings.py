@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Final, NamedTuple
 
+from kvnode.core.typed_keys import type_in
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.redis.execution.admission import admit_value, claim, release
@@ -41,10 +42,9 @@ from kvnode.redis.values.stored import (
 from kvnode.redis.values.times import MILLISECONDS, SECONDS, UNITS, Unit, expiry
 from kvnode.redis.values.wholes import as_whole, new_moment
 from kvnode.runtime.clients.requests import Read, Write
-from kvproto.conditional import Condition
-from kvproto.expiry import NEVER, stored_expiry
-from kvproto.parts import MARK
-from kvproto.typed_keys import type_in
+from kvproto.formats.conditional import Condition
+from kvproto.formats.expiry import NEVER, stored_expiry
+from kvproto.formats.parts import MARK
 
 _CONDITIONS: Final = {b"NX": Condition.ABSENT, b"XX": Condition.PRESENT}
 _DEFAULT_TTL = "In a keyspace with a default TTL, the key gets that TTL."

@@ -18,7 +18,7 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.disk_claims import size_of
 from kvnode.redis.state.session import Host, Session, Whole
 from kvnode.redis.values.leases import Name
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 
 FREEING: Final = frozenset((
     "BLMPOP", "BLPOP", "BRPOP", "BZMPOP", "BZPOPMAX", "BZPOPMIN", "DEL", "EXPIRE", "EXPIREAT",

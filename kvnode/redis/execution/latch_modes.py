@@ -16,7 +16,7 @@ from kvnode.core.requests.latches.requester import pin_of
 from kvnode.core.requests.latches.table import EXCLUSIVE, READING, Modes
 from kvnode.redis.execution.table import READS, Command, Order
 from kvnode.redis.state.session import Session
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 
 LATCHED_MEMBERS_MAX = 128
 """A command that writes more members than this latches its whole key."""

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
+from kvnode.core.typed_keys import type_in
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import NO_SUCH_KEY, Touch
@@ -35,10 +36,9 @@ from kvnode.runtime.clients.requests import (
     Write,
     WriteResult,
 )
-from kvproto.conditional import Action, Condition, Verdict
-from kvproto.expiry import requested_expiry, stored_expiry
-from kvproto.reserved import HIDDEN_KEY_MARK
-from kvproto.typed_keys import type_in
+from kvproto.formats.conditional import Action, Condition, Verdict
+from kvproto.formats.expiry import requested_expiry, stored_expiry
+from kvproto.formats.reserved import HIDDEN_KEY_MARK
 
 T = TypeVar("T")
 

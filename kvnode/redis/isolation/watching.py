@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from kvnode.core.typed_keys import KeyType, type_in
 from kvnode.redis.execution.dispatch import find_command, run_alone
 from kvnode.redis.isolation.buffer import NeedsLocks, fits, run_atomically
 from kvnode.redis.isolation.locks import Locks, run_locked
@@ -23,7 +24,6 @@ from kvnode.redis.values.access import distinct
 from kvnode.redis.values.headers import PROBES_AT_ONCE, header_in, header_read, member_scan
 from kvnode.redis.values.leases import Name
 from kvnode.redis.values.rewrites import Target, read_latest
-from kvproto.typed_keys import KeyType, type_in
 
 COMPARED_MEMBERS = 256
 """The number of members at each end of a typed key that WATCH remembers."""

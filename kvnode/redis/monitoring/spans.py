@@ -14,7 +14,7 @@ from kvnode.redis.procedures.steps import Steps, Traced
 from kvnode.redis.protocol.replies import CommandError, Reply
 from kvnode.runtime.clients.latencies import OUTCOMES
 from kvnode.runtime.tracing import Span
-from kvproto.traces import Trace
+from kvproto.formats.traces import Trace
 
 BeginTrace = Callable[[str, Mapping[str, str]], Span | None]
 """Starts a root span with a name and attributes. It returns None if the span is not sampled."""

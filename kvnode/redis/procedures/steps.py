@@ -26,8 +26,8 @@ from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.core.requests.latches.requester import Hold
 from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.runtime.clients.requests import Read, Request, ScanRequest
-from kvproto.reasons import Reason
-from kvproto.traces import Trace
+from kvproto.formats.reasons import Reason
+from kvproto.formats.traces import Trace
 
 T = TypeVar("T")
 

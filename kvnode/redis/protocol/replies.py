@@ -22,7 +22,7 @@ from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from kvnode.core.messages.events import ErrorCode
-from kvproto.reasons import ErrorWithReason, Reason
+from kvproto.formats.reasons import ErrorWithReason, Reason
 
 _SHOWN_CHARS = 128
 _COPIED_BYTES = 128

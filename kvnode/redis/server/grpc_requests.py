@@ -25,7 +25,7 @@ from kvnode.redis.server.reply_trees import DEPTH_MAX, TooDeep, fill
 from kvnode.redis.state.session import NoConnection, Session
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
-from kvproto.commands import COMMANDS_MAX, REPLIES_BYTES_MAX
+from kvproto.formats.commands import COMMANDS_MAX, REPLIES_BYTES_MAX
 
 _SMALL_REPLY_BYTES = 256
 """A reply of up to this size is sent even if the memory for replies is used up."""

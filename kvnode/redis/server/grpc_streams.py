@@ -30,7 +30,7 @@ from kvnode.runtime.clients.validation import InvalidOperation, require_epoch
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
 from kvproto import kv_pb2
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 UNSENT_RESPONSES_MAX = 1_024
 """No further request of a stream is read while this many of its responses wait to be sent."""

@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 from kvnode.redis.state.session import Session
 from kvnode.runtime.sockets import has_failed, has_sent_eof
-from kvproto.stream import unacknowledged_bytes
+from kvproto.transport.stream import unacknowledged_bytes
 
 RECEIPT_MS = 1_000
 """How long the work that follows a blocking command waits for the client's next command.

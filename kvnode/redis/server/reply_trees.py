@@ -10,7 +10,7 @@ import hiredis
 from kvnode.redis.monitoring.stats import outcome_of
 from kvnode.redis.protocol.replies import CommandError, Encoded, NullArray, Status
 from kvproto import kv_pb2
-from kvproto.released_texts import Carrier, decode_reason, encode_message
+from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
 
 DEPTH_MAX: Final = 32
 """The deepest nesting of a reply. Protobuf libraries refuse to parse much deeper messages."""

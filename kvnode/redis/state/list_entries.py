@@ -17,7 +17,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final, NamedTuple
 
-from kvproto.typed_keys import CLAIM_HEAD, CLAIM_MARK, KeyType
+from kvnode.core.typed_keys import CLAIM_HEAD, CLAIM_MARK, KeyType
 
 FIRST: Final = KeyType.LIST.letter
 """Sorts before every position."""

@@ -21,8 +21,8 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, CallerConnection, Gate
 from kvnode.runtime.access.principals import ANYBODY, Principal, login_failed
 from kvnode.runtime.clients.requests import Caller
-from kvproto.reasons import Reason
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.reasons import Reason
+from kvproto.transport.status import Code, StreamEnded
 
 DEFAULT_USER: Final = "default"
 """The user whom AUTH means if it has only a password."""

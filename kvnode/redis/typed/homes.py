@@ -33,8 +33,8 @@ from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state.session import Host, Session, node_session
 from kvnode.redis.values.wholes import as_whole
 from kvnode.runtime.peers.calls import CALL_BYTES_MAX, Respond
+from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
 from kvproto.peer_pb2 import HomeRequest, HomeResponse, HomeValue
-from kvproto.released_texts import Carrier, decode_reason, encode_message
 
 CALL_TIMEOUT_S = 30.0
 """How long a caller waits for a home that stays connected. The procedure is not interrupted."""

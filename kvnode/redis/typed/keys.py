@@ -23,6 +23,7 @@ from kvnode.core.messages.events import ErrorCode, Failure, GetResult
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.ring.quorums import write_quorums
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.procedures.steps import (
@@ -57,8 +58,7 @@ from kvnode.runtime.clients.requests import (
     Write,
     WriteResult,
 )
-from kvproto.expiry import NEVER
-from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
+from kvproto.formats.expiry import NEVER
 
 TYPED_KEY_BYTES_MAX = KEY_BYTES_MAX - 512
 """The longest name of a typed key. The rest of the limit on keys is for the names of members."""

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeVar
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.writes.put import Delete
 from kvnode.redis.procedures.steps import Steps, execute
 from kvnode.redis.protocol.replies import CommandError
@@ -19,7 +20,6 @@ from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import MEMBERS_PER_STEP, TypedKey
 from kvnode.redis.typed.shared_writes import write_shared
 from kvnode.runtime.clients.requests import Write
-from kvproto.typed_keys import KeyType
 
 T = TypeVar("T")
 R = TypeVar("R")

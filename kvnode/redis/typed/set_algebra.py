@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import Steps, sleep, together
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import (
@@ -20,7 +21,6 @@ from kvnode.redis.typed.keys import (
     in_order_of_writing,
 )
 from kvnode.redis.values.headers import PROBES_AT_ONCE
-from kvproto.typed_keys import KeyType
 
 _ALL: Final = Span(KeyType.SET.letter)
 

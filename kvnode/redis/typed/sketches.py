@@ -17,6 +17,7 @@ from typing import Final
 
 from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.rights import Role
+from kvnode.core.typed_keys import KeyType, type_in
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.types import sketch
 from kvnode.core.versions.types.sketch import SKETCH, ZEROS, SketchState, maximum, registers_in
@@ -31,8 +32,7 @@ from kvnode.redis.values import hyperloglog
 from kvnode.redis.values.headers import header_write
 from kvnode.redis.values.stored import content, decode, generation_of, length_of, read_range
 from kvnode.runtime.clients.requests import Write
-from kvproto.expiry import stored_expiry
-from kvproto.typed_keys import KeyType, type_in
+from kvproto.formats.expiry import stored_expiry
 
 ALL_CHUNKS: Final = range(hyperloglog.REGISTERS // sketch.REGISTERS)
 _BEGINNING_BITS: Final = LOGICAL_BITS + 10

@@ -24,11 +24,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvnode.core.jobs.summaries.summary import Question
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import Steps
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.typed.summaries import count_members
-from kvproto.typed_keys import KeyType
 
 HEAD_MS = 30_000
 """How long readers skip the trimmed part of a stream without looking at it."""

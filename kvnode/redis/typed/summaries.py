@@ -16,13 +16,13 @@ from kvnode.core.jobs.summaries.summary import Answer, PlaceOf, Question
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, quorums
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.procedures.steps import Steps, sleep
 from kvnode.redis.protocol.replies import Reply
 from kvnode.redis.state.list_entries import claim_in
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.homes import call_replica, home_procedure, replicas_of
 from kvnode.redis.typed.keys import Span, TypedKey
-from kvproto.typed_keys import MEMBER_MARK, KeyType
 
 SCANNED_MEMBERS = 128
 """A command counts or skips fewer members than this without having summaries built."""

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 from kvnode.core.messages.scans import ListedKey
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.typed_keys import KeyType, MemberKey, type_of_member
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.header import Header
@@ -33,7 +34,6 @@ from kvnode.redis.values.headers import (
 )
 from kvnode.redis.values.latching import take_latches
 from kvnode.runtime.clients.requests import ScanResult, Write
-from kvproto.typed_keys import KeyType, MemberKey, type_of_member
 
 _NO_QUORUM = (Confidence.PROVISIONAL, Confidence.STAND_INS)
 

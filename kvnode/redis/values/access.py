@@ -10,7 +10,7 @@ from kvnode.core.ring.rights import Role
 from kvnode.redis.procedures.steps import Steps, as_node
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
-from kvproto.reserved import HIDDEN_KEY_MARK
+from kvproto.formats.reserved import HIDDEN_KEY_MARK
 
 T = TypeVar("T")
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages.events import GetResult
 from kvnode.core.messages.scans import ScanDetail
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header, cleared_by
 from kvnode.core.writes.join import Join
@@ -19,7 +20,6 @@ from kvnode.redis.procedures.steps import Steps, as_node, execute, read_all, tog
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.access import for_writer
 from kvnode.runtime.clients.requests import Read, ScanRequest, Write
-from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 
 PROBES_AT_ONCE = 16
 """The number of typed keys in which one command looks for a member at the same time."""

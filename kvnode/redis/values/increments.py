@@ -15,9 +15,9 @@ from kvnode.redis.state.session import Session
 from kvnode.redis.values.latching import widen_latches
 from kvnode.redis.values.rewrites import Target
 from kvnode.runtime.clients.requests import Read, Write, WriteResult
-from kvproto.counter_writers import TOTAL_MAX
-from kvproto.expiry import NEVER
-from kvproto.token import token
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.token import token
+from kvproto.policy.counter_writers import TOTAL_MAX
 
 FIELD_IS_NO_INTEGER: Final = "hash value is not an integer"
 _OVERFLOW = "increment or decrement would overflow"

@@ -20,7 +20,7 @@ from kvnode.redis.procedures.steps import LatchWait, Steps
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.redis.values.leases import lease_ms
-from kvproto.token import token
+from kvproto.formats.token import token
 
 T = TypeVar("T")
 

@@ -23,9 +23,9 @@ from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
 from kvnode.runtime.clients.requests import ConditionalCall, Decision
 from kvnode.runtime.clock import now_us
-from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
-from kvproto.reserved import LEASE_KEY_BYTES, LEASE_KEY_MARK
-from kvproto.token import partition_of, token
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.formats.reserved import LEASE_KEY_BYTES, LEASE_KEY_MARK
+from kvproto.formats.token import partition_of, token
 
 log = logging.getLogger(__name__)
 

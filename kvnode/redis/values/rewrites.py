@@ -22,6 +22,7 @@ from kvnode.core.messages.events import Failure
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Quorum, are_met, majority, write_quorums
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve
+from kvnode.core.typed_keys import type_in
 from kvnode.core.writes.increment import Increment
 from kvnode.redis.procedures.steps import Steps, execute, sleep
 from kvnode.redis.protocol.arguments import integer_or_none
@@ -33,11 +34,10 @@ from kvnode.redis.values.latching import contended, longest_wait_ms, without_lat
 from kvnode.redis.values.stored import Update, generation_of
 from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResult
 from kvnode.runtime.clock import now_us
-from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
-from kvproto.counter_writers import TOTAL_MAX
-from kvproto.expiry import requested_expiry, stored_expiry
-from kvproto.token import partition_of, token
-from kvproto.typed_keys import type_in
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.formats.expiry import requested_expiry, stored_expiry
+from kvproto.formats.token import partition_of, token
+from kvproto.policy.counter_writers import TOTAL_MAX
 
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
 _READ = ConditionalRequest(Action.READ, is_raw=True)

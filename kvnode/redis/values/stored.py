@@ -1,7 +1,7 @@
 """Converts between a Redis string and the bytes that are stored under its key.
 
-The format is that of kvproto.parts, so `kvnode load`, kvclient and Redis clients read each other's
-values. Most strings are stored as they are.
+The format is that of kvproto.formats.parts, so `kvnode load`, kvclient and Redis clients read each
+other's values. Most strings are stored as they are.
 
 Invariants:
 - A client gets the content of a large value or an error, and never its manifest.
@@ -21,13 +21,15 @@ from typing import NamedTuple
 from kvnode.core.messages.events import ErrorCode, Failure, GetResult, Outcome
 from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.typed_keys import type_in
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.procedures.steps import Steps, error_of, execute, read_all, wait
 from kvnode.redis.protocol.replies import CommandError, WrongType
 from kvnode.redis.state.session import Host, Session
 from kvnode.runtime.clients.requests import Read, Write
-from kvproto.expiry import NEVER
-from kvproto.parts import (
+from kvnode.runtime.uploads import manifest_of
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.parts import (
     MARK,
     PART_BYTES,
     BadManifest,
@@ -37,8 +39,6 @@ from kvproto.parts import (
     split,
     whole,
 )
-from kvproto.typed_keys import type_in
-from kvproto.uploads import manifest_of
 
 _WINDOW = 8
 """The number of parts that a command reads or writes at a time."""
@@ -50,7 +50,7 @@ class Update(NamedTuple):
     stored: bytes | None
     """The bytes to store, or None to delete the key."""
     expires_ms: int = 0
-    """The expiry in ms since 1970, kvproto.expiry.NEVER, or 0 for the keyspace's default TTL."""
+    """The expiry in ms since 1970, `expiry.NEVER`, or 0 for the keyspace's default TTL."""
     keeps_ttl: bool = False
     """Whether a key that exists keeps its expiry instead."""
     generation: int = 0

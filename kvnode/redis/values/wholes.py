@@ -29,7 +29,7 @@ from kvnode.runtime.clients.requests import (
     Write,
 )
 from kvnode.runtime.clock import now_us
-from kvproto.conditional import Action
+from kvproto.formats.conditional import Action
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from kvproto.tls import NODE_URI, USER_URI, load, node_name, read_file
+from kvproto.transport.tls import NODE_URI, USER_URI, load, node_name, read_file
 
 _HOSTNAME_MISMATCH = 62
 """OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH."""

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from kvnode.runtime.settings.toml import ServeError
-from kvproto.tls import (
+from kvproto.transport.tls import (
     NODE_URI,
     TLS,
     USER_URI,

@@ -32,8 +32,8 @@ from kvnode.runtime.access.certificates import Certificates, holder_of, identiti
 from kvnode.runtime.access.principals import Principal, decode_forwarded, denial, login_failed
 from kvnode.runtime.access.route_permissions import AUDITED, METHODS, Requirement
 from kvnode.runtime.access.unauthenticated import Ticket
-from kvproto.reasons import Reason
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.reasons import Reason
+from kvproto.transport.status import Code, StreamEnded
 
 log = logging.getLogger(__name__)
 

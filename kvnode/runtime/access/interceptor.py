@@ -16,7 +16,7 @@ import grpc
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.access.principals import CALLER, FORWARDED_HEADER, Principal
 from kvnode.runtime.grpc_wire import STATUS_CODES, abort_call
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 Admit = Callable[[Any], Awaitable[None]]
 

@@ -11,7 +11,7 @@ from http import HTTPStatus
 from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.principals import Principal
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, Requirement
-from kvproto.status import Code
+from kvproto.transport.status import Code
 
 _STATUSES = {
     Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,

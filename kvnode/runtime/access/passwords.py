@@ -31,8 +31,8 @@ from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
 from kvnode.core.ring.rights import User
-from kvproto.reasons import Reason
-from kvproto.status import Code, Status, StreamEnded
+from kvproto.formats.reasons import Reason
+from kvproto.transport.status import Code, Status, StreamEnded
 
 _TRIES, _TRIES_OF_HOST = 10, 100
 """The wrong passwords allowed per host within `_WINDOW_S`: for one user name, and for all names."""

@@ -36,7 +36,7 @@ from kvnode.core.ring.topology import Consistency, Durability, Evict, Resolve
 from kvnode.runtime.settings.keys import REGION_NAME, REPLICAS_MAX, TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
-from kvproto.sizes import parse_size
+from kvproto.text.sizes import parse_size
 
 _ORDERS = {
     kv_pb2.TRANSFERS_GO_ON: TransferAction.RESUME,

@@ -38,7 +38,7 @@ from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import UnaryMethod, abort_call, parsed
 from kvnode.storage.tuning import Tuning
 from kvproto import kv_pb2
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 

@@ -1,7 +1,7 @@
 """Finds what is wrong with this node while it still accepts requests, for status, log and metrics.
 
-kvnode.core.membership.liveness.symptoms judges the counters, and kvproto.ailments presents the
-result. The reasons for which a node refuses requests are in kvnode.runtime.admin.readiness.
+kvnode.core.membership.liveness.symptoms judges the counters, and kvnode.reports.ailments presents
+the result. The reasons for which a node refuses requests are in kvnode.runtime.admin.readiness.
 Requests avoid the peers that this node has found to be slow.
 """
 
@@ -17,14 +17,14 @@ from prometheus_client.registry import Collector
 from kvnode.core.membership.liveness.disk_stall import SLOW_SYNC_US
 from kvnode.core.membership.liveness.symptoms import SAMPLE_S, Counters, Symptoms
 from kvnode.core.node import Node
+from kvnode.reports import ailments
 from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.pump import Pump
 from kvnode.runtime.ticker import Ticker
 from kvnode.storage.port import Engine
-from kvproto import ailments
-from kvproto.formatting import abridged, count
 from kvproto.kv_pb2 import Ailment
+from kvproto.text.formatting import abridged, count
 
 log = logging.getLogger(__name__)
 

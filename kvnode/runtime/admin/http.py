@@ -29,8 +29,8 @@ from kvnode.runtime.admin.http_port import Handler, HttpPort, Request, Response,
 from kvnode.runtime.admin.process import add_process
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
-from kvproto.ready_probe import PROGRESS_HEADER, SERVING_HEADER
-from kvproto.status import StreamEnded
+from kvproto.transport.ready_probe import PROGRESS_HEADER, SERVING_HEADER
+from kvproto.transport.status import StreamEnded
 
 _SCRAPES_MAX = 4
 """The most concurrent scrapes of /metrics.

@@ -31,7 +31,7 @@ from uvicorn.server import ServerState
 from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.sockets import listen
-from kvproto.tls_transport import HANDSHAKE, TlsTransport
+from kvproto.transport.tls_transport import HANDSHAKE, TlsTransport
 
 _REQUEST_BYTES_MAX = 1 << 16
 """The most bytes that one connection may send, including the TLS handshake and a request body."""

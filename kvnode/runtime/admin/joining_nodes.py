@@ -16,9 +16,9 @@ from kvnode.core.ring.membership import AddNode, ReplaceNode, address_reuse_advi
 from kvnode.core.ring.region_layout import placed_regions
 from kvnode.core.ring.topology import Topology
 from kvproto import kv_pb2
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import call_unary
-from kvproto.tls import TLS
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import TLS
 
 _ANSWER_S = 2.0
 _UNPROVEN = (Code.UNAUTHENTICATED, Code.FAILED_PRECONDITION)

@@ -33,8 +33,8 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clients.validation import rejection
 from kvnode.runtime.tracing import Tracing, conditional_name
-from kvproto.reasons import Reason
-from kvproto.traces import Trace
+from kvproto.formats.reasons import Reason
+from kvproto.formats.traces import Trace
 
 Op = ClientGet | ClientWrite | ClientList
 OnResults = Callable[[list[Any]], None]

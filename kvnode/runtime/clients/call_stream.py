@@ -23,7 +23,7 @@ from typing import Generic, TypeVar
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 ResponseT = TypeVar("ResponseT")
 

@@ -27,8 +27,8 @@ from kvnode.core.versions.resolve import Confidence
 from kvnode.runtime.clients.request_codec import encode_failure
 from kvnode.runtime.clients.validation import Validator, name_node
 from kvproto import kv_pb2
-from kvproto.large import LARGE_BYTES, with_values
-from kvproto.mergeable import is_mergeable
+from kvproto.formats.mergeable import is_mergeable
+from kvproto.transport.large import LARGE_BYTES, with_values
 
 FORMAT = 1
 _NODE_BYTES = 2

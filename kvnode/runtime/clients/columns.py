@@ -10,7 +10,7 @@ from typing import Any
 
 from kvnode.core.base.codes import ErrorCode
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
-from kvproto.reasons import ErrorWithReason, Reason
+from kvproto.formats.reasons import ErrorWithReason, Reason
 
 
 class InvalidOperation(ErrorWithReason):

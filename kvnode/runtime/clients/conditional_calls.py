@@ -1,9 +1,9 @@
 """Runs conditional calls for callers that are not on a client's stream.
 
 A caller that supplies a write id gets one attempt and its raw verdict. For any other caller, the
-node follows the client's rules of kvproto.conditional, so that only WON and FAILED are returned,
-and UNSUITABLE for a raw request. The executor submits the first attempt together with the rest of
-its batch, and only a call that this attempt does not end needs a task.
+node follows the client's rules of kvproto.formats.conditional, so that only WON and FAILED are
+returned, and UNSUITABLE for a raw request. The executor submits the first attempt together with the
+rest of its batch, and only a call that this attempt does not end needs a task.
 
 Invariants:
 - Only the first attempt under a write id is marked as such, and it is submitted once.
@@ -31,7 +31,7 @@ from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller, ConditionalCall, Decision, UnresolvedWrite
 from kvnode.runtime.clients.validation import rejection
-from kvproto.conditional import Action, MalformedConditional, Verdict, decode_result
+from kvproto.formats.conditional import Action, MalformedConditional, Verdict, decode_result
 
 _ATTEMPTS_MAX = 16
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.005, 0.25

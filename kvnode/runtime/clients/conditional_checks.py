@@ -9,8 +9,8 @@ from __future__ import annotations
 from kvnode.core.keys import StorageKey, decode_key, is_part
 from kvnode.runtime.clients.columns import InvalidOperation
 from kvproto import kv_pb2
-from kvproto.conditional import Action, Condition, ConditionalRequest
-from kvproto.reserved import MANIFEST_MARK, is_lease_key
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest
+from kvproto.formats.reserved import MANIFEST_MARK, is_lease_key
 
 
 def check_conditional(request: ConditionalRequest, key: StorageKey, *, value_bytes: int) -> None:

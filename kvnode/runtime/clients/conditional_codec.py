@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 from kvnode.runtime.clients.requests import Decision
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
-from kvproto.conditional import Action, Condition, ConditionalRequest
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest
 
 
 def is_conditional_read(data: bytes) -> bool:

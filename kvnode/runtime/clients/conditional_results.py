@@ -6,7 +6,7 @@ Invariant: the verdict of a write is never withheld or replaced, because the wri
 from __future__ import annotations
 
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome, PutResult
-from kvproto.conditional import (
+from kvproto.formats.conditional import (
     NUMBER_MIN,
     MalformedConditional,
     Verdict,

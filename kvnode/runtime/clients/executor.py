@@ -37,6 +37,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.messages.scans import ClientList, ListResult
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.typed_keys import MemberKey
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
@@ -66,11 +67,10 @@ from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.tracing import Tracing
-from kvproto.conditional import Action
-from kvproto.counter_writers import TOTAL_MAX, is_total
-from kvproto.expiry import NEVER
-from kvproto.timestamps import ms_of_hlc, should_restamp
-from kvproto.typed_keys import MemberKey
+from kvproto.formats.conditional import Action
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.timestamps import ms_of_hlc, should_restamp
+from kvproto.policy.counter_writers import TOTAL_MAX, is_total
 
 OnResponse = Callable[[int, Response], None]
 """Receives the position of a request in its batch, and the request's result."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from kvnode.core.messages.events import ClientWrite
 from kvnode.runtime.clients.columns import columns_of
 from kvproto import kv_pb2
-from kvproto.expiry import NEVER
+from kvproto.formats.expiry import NEVER
 
 _LEAST_MS, _MOST_MS = 100, 1_000
 """A difference of half the TTL, within these bounds, counts as the request's time in transit."""

@@ -11,8 +11,8 @@ from kvnode.runtime.clients.codec import encode_sibling
 from kvnode.runtime.clients.lists import STEP_ROWS
 from kvnode.runtime.clients.requests import FeedRequest
 from kvproto import kv_pb2
-from kvproto.expiry import stored_expiry
-from kvproto.visible_siblings import visible_values
+from kvproto.formats.expiry import stored_expiry
+from kvproto.policy.visible_siblings import visible_values
 
 
 def decode_changes(wire: kv_pb2.ChangesRequest) -> FeedRequest:

@@ -17,7 +17,7 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.runtime.clients.cursors import SEALED
 from kvnode.runtime.clients.requests import FeedRequest
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 _HEAD = struct.Struct(">Q8s8s8s")
 _CHECKSUM = struct.Struct(">I")

@@ -24,14 +24,14 @@ import grpc
 from kvnode.runtime.access.principals import CALLER, FORWARDED_HEADER, encode_forwarded
 from kvnode.runtime.grpc_wire import Stream, StreamMethod
 from kvnode.runtime.waits import Waits
-from kvproto.address import split_address
-from kvproto.http2 import CLUSTER_HEADER
-from kvproto.messages import MESSAGE_BYTES_MAX
-from kvproto.reasons import REASON_TRAILER
-from kvproto.released_texts import Carrier, decode_reason
-from kvproto.resolver import resolve
-from kvproto.status import Code, StreamEnded
-from kvproto.tls import TLS, node_name
+from kvproto.formats.reasons import REASON_TRAILER
+from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.text.address import split_address
+from kvproto.transport.http2 import CLUSTER_HEADER
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.resolver import resolve
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.tls import TLS, node_name
 
 _FLUSH_S = 0.1
 _CONNECT_S = 1.0

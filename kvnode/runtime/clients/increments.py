@@ -1,8 +1,8 @@
 """Makes the node a counter writer, on behalf of callers that only name an amount to add.
 
-A counter stores a running total for each writer (kvproto.counter_writers). The Python client is a
-writer itself. For all other callers the node keeps the total. It has one write in flight for each
-counter, and combines the increments that arrive in the meantime into the next write.
+A counter stores a running total for each writer (kvproto.policy.counter_writers). The Python client
+is a writer itself. For all other callers the node keeps the total. It has one write in flight for
+each counter, and combines the increments that arrive in the meantime into the next write.
 
 Invariants:
 - An increment is counted exactly once, or its caller learns that it may have been counted.
@@ -24,8 +24,8 @@ from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clock import now_us
-from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
-from kvproto.traces import Trace
+from kvproto.formats.traces import Trace
+from kvproto.policy.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 _COUNTERS = 65_536
 """The most counters whose total a node remembers. For any other, it starts as a new writer."""

@@ -26,7 +26,7 @@ from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER
 from kvproto import kv_pb2
-from kvproto.traces import extract
+from kvproto.formats.traces import extract
 
 CONCURRENT_PAGES = 32
 

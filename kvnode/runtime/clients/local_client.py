@@ -16,7 +16,7 @@ from kvnode.core.writes.touch import Touch
 from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
-from kvproto.expiry import NEVER, stored_expiry
+from kvproto.formats.expiry import NEVER, stored_expiry
 
 ResultT = TypeVar("ResultT", GetResult, WriteResult)
 

@@ -18,6 +18,14 @@ from kvnode.core.ring.quorums import complete_r
 from kvnode.core.ring.rights import Role
 from kvnode.core.ring.scopes import reads_see_all_writes
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.typed_keys import (
+    MEMBER_MARK,
+    SCORE_BOUNDS,
+    KeyType,
+    MemberKey,
+    type_in,
+    type_of_member,
+)
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.saved import SavedContents, SavedVersion
 from kvnode.core.versions.types.counter import COUNTER, CounterState
@@ -33,19 +41,11 @@ from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.clock import wall_ms
 from kvproto import kv_pb2
-from kvproto.expiry import requested_expiry
-from kvproto.fills import fill_id
-from kvproto.parts import is_part_key
-from kvproto.reasons import Reason
-from kvproto.timestamps import ms_of_hlc
-from kvproto.typed_keys import (
-    MEMBER_MARK,
-    SCORE_BOUNDS,
-    KeyType,
-    MemberKey,
-    type_in,
-    type_of_member,
-)
+from kvproto.formats.expiry import requested_expiry
+from kvproto.formats.fills import fill_id
+from kvproto.formats.parts import is_part_key
+from kvproto.formats.reasons import Reason
+from kvproto.formats.timestamps import ms_of_hlc
 
 _AT_ONCE = 32
 """The number of keys that are read together. Each may have a value of the maximum size."""

@@ -1,8 +1,8 @@
 """Removes the parts of large values that no manifest refers to any more.
 
 A client that overwrites or deletes a key does not know that it held a large value. The parts are
-therefore stored with a *card* (kvproto.parts), a small record that names the value's key. Every
-scrub pass visits each card:
+therefore stored with a *card* (kvproto.formats.parts), a small record that names the value's key.
+Every scrub pass visits each card:
 
     the key's manifest refers to the parts   -> nothing happens
     it does not                              -> the card records since when
@@ -41,7 +41,7 @@ from kvnode.core.tasks.failures import JobFailed, JobName
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
 from kvnode.runtime.clock import wall_ms
-from kvproto.parts import (
+from kvproto.formats.parts import (
     CARD_KEY_END,
     MANIFEST_BYTES,
     MANIFEST_MARK,

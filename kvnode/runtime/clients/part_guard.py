@@ -1,8 +1,8 @@
 """Applies the permissions on a large value's key to the value's parts.
 
 The key of a part is a hash, so it does not show which value the part belongs to. The card that is
-stored with the parts does (kvproto.parts). If a user's permissions cover only some keys of a
-keyspace, `PartGuard` reads the card before it lets an operation on a part begin.
+stored with the parts does (kvproto.formats.parts). If a user's permissions cover only some keys of
+a keyspace, `PartGuard` reads the card before it lets an operation on a part begin.
 
 The card therefore decides who has access, and such a user cannot reassign it: the user cannot
 delete a card, change its key or its count, or create one for parts that already exist.
@@ -40,7 +40,14 @@ from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.orphaned_parts import PartStore, adopt
 from kvnode.runtime.clients.rights.permits import denied, limited_user
 from kvnode.runtime.clients.validation import InvalidOperation, rejection
-from kvproto.parts import MANIFEST_MARK, Card, card_key_of, card_of, first_part_of, is_card_key
+from kvproto.formats.parts import (
+    MANIFEST_MARK,
+    Card,
+    card_key_of,
+    card_of,
+    first_part_of,
+    is_card_key,
+)
 
 Operation = ClientGet | ClientWrite
 

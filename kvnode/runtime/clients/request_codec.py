@@ -30,6 +30,7 @@ from kvnode.core.messages.events import (
     ReplyReport,
 )
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.typed_keys import MemberKey
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.table import TYPES
 from kvnode.core.writes.conditional import Conditional
@@ -47,12 +48,11 @@ from kvnode.runtime.clients.validation import (
     storage_key,
 )
 from kvproto import kv_pb2, peer_pb2
-from kvproto.conditional import MalformedConditional
-from kvproto.counter_writers import is_total
-from kvproto.expiry import requested_expiry
-from kvproto.reasons import Reason
-from kvproto.released_texts import Carrier, decode_reason, encode_message
-from kvproto.typed_keys import MemberKey
+from kvproto.formats.conditional import MalformedConditional
+from kvproto.formats.expiry import requested_expiry
+from kvproto.formats.reasons import Reason
+from kvproto.formats.released_texts import Carrier, decode_reason, encode_message
+from kvproto.policy.counter_writers import is_total
 
 
 def _increment(value: bytes, expires_ms: int) -> Increment:

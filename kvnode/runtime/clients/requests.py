@@ -16,8 +16,8 @@ from kvnode.core.messages.scans import ListedKey, ScanDetail
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.access.principals import Principal
-from kvproto.conditional import ConditionalRequest, Verdict
-from kvproto.traces import Trace
+from kvproto.formats.conditional import ConditionalRequest, Verdict
+from kvproto.formats.traces import Trace
 
 
 class Read(NamedTuple):
@@ -48,7 +48,8 @@ class Write(NamedTuple):
     operation: Operation
     """The value of an `Increment` is the amount to add, because the node keeps the writer's total.
 
-    An `expires_ms` of 0 means the keyspace's default TTL, and kvproto.expiry.NEVER means no expiry.
+    An `expires_ms` of 0 means the keyspace's default TTL, and kvproto.formats.expiry.NEVER means no
+    expiry.
     """
     collection: bytes = b""
     ttl_ms: int = 0
@@ -95,7 +96,7 @@ class ConditionalCall(NamedTuple):
     write_id: bytes | None = None
     timestamp: int | None = None
     """A caller that sets the write id and the timestamp gets a single attempt, and must follow the
-    rules of kvproto.conditional. For any other caller the executor does that.
+    rules of kvproto.formats.conditional. For any other caller the executor does that.
     """
     generation: int = 0
     """As in `Write`."""

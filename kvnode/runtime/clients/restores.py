@@ -19,6 +19,7 @@ from kvnode.core.messages.events import ErrorCode
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.rights import Role
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType, MemberKey
 from kvnode.core.versions.saved import DamagedSave, SavedContents, SavedVersion, saved_contents
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header
@@ -28,11 +29,10 @@ from kvnode.runtime.clients.requests import Write
 from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
-from kvproto.expiry import requested_expiry
-from kvproto.fills import floor_of
-from kvproto.parts import is_part_key
-from kvproto.timestamps import ms_of_hlc
-from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey
+from kvproto.formats.expiry import requested_expiry
+from kvproto.formats.fills import floor_of
+from kvproto.formats.parts import is_part_key
+from kvproto.formats.timestamps import ms_of_hlc
 
 _NO_RECORD = "a value must be a record returned by LIST_RECORDS"
 

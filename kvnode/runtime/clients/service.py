@@ -66,8 +66,8 @@ from kvnode.runtime.outbox import Outgoing, ReplyQueue
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
-from kvproto.reasons import Reason
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.reasons import Reason
+from kvproto.transport.status import Code, StreamEnded
 
 OpT = TypeVar("OpT", ClientGet, ClientWrite)
 SERVICE = "kvnode.v1.KV"

@@ -60,7 +60,7 @@ from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.tracing import trace_of
 from kvproto import kv_pb2
-from kvproto.conditional import Action, Verdict
+from kvproto.formats.conditional import Action, Verdict
 
 Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 

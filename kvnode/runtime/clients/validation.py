@@ -37,6 +37,7 @@ from kvnode.core.ring.features import PeerLevels
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Consistency, Keyspace, Resolve, Topology
 from kvnode.core.settings import Limits
+from kvnode.core.typed_keys import MEMBER_MARK, MemberKey
 from kvnode.core.versions.context import (
     ForgedContext,
     WrongSignature,
@@ -51,11 +52,10 @@ from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
 from kvnode.runtime.clients.conditional_checks import check_conditional
 from kvnode.runtime.clients.cursors import CursorCipher
 from kvnode.runtime.clients.requests import Read
-from kvproto.expiry import NEVER
-from kvproto.parts import is_part_key
-from kvproto.reasons import Reason
-from kvproto.timestamps import LOGICAL_BITS
-from kvproto.typed_keys import MEMBER_MARK, MemberKey
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.parts import is_part_key
+from kvproto.formats.reasons import Reason
+from kvproto.formats.timestamps import LOGICAL_BITS
 
 Op = TypeVar("Op", ClientGet, ClientWrite)
 

@@ -71,7 +71,7 @@ from kvnode.runtime.peers.settling_codec import (
     encode_settle_responses,
 )
 from kvproto import kv_pb2, peer_pb2
-from kvproto.large import LARGE_BYTES, with_values
+from kvproto.transport.large import LARGE_BYTES, with_values
 
 FORMAT = 1
 _START_MAX = 1 << 48

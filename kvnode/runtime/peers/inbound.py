@@ -56,8 +56,8 @@ from kvnode.runtime.peers.local_member import LocalMember
 from kvnode.runtime.peers.publications import Publication, decode_publications
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvproto import peer_pb2
-from kvproto.reasons import Reason
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.reasons import Reason
+from kvproto.transport.status import Code, StreamEnded
 
 log = logging.getLogger(__name__)
 

@@ -32,9 +32,9 @@ from google.protobuf.message import DecodeError
 
 from kvnode.core.ring.topology import NodeId
 from kvproto import kv_pb2, peer_pb2
-from kvproto.status import StreamEnded
-from kvproto.stream import call_unary
-from kvproto.tls import TLS
+from kvproto.transport.status import StreamEnded
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import TLS
 
 _MACHINE_IDS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 _DIGEST_DIGITS = 32

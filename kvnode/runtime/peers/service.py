@@ -28,9 +28,9 @@ from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
 from kvnode.runtime.peers.link import BULK, LINK
 from kvnode.runtime.pump import Pump
 from kvnode.runtime.sockets import keep_alive
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import ServerEnd
-from kvproto.tls import TLS
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import ServerEnd
+from kvproto.transport.tls import TLS
 
 log = logging.getLogger(__name__)
 

@@ -30,9 +30,9 @@ from kvnode.runtime.peers.codec import BadFrame, parse_hello
 from kvnode.runtime.peers.incarnations import who_answers
 from kvnode.runtime.peers.link import Link, Peer, payload
 from kvnode.runtime.sockets import keep_alive
-from kvproto.status import StreamEnded
-from kvproto.stream import ClientEnd, dial
-from kvproto.tls import TLS
+from kvproto.transport.status import StreamEnded
+from kvproto.transport.stream import ClientEnd, dial
+from kvproto.transport.tls import TLS
 
 log = logging.getLogger(__name__)
 

@@ -54,8 +54,8 @@ from kvnode.runtime.settings.keys import (
 )
 from kvnode.runtime.settings.regions import read_regions
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ConfigError, Setting, Source
-from kvproto.address import read_address
-from kvproto.sizes import parse_size
+from kvproto.text.address import read_address
+from kvproto.text.sizes import parse_size
 
 __all__ = [
     "ClusterConfig",

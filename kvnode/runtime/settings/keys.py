@@ -15,7 +15,7 @@ from kvnode.core.ring.topology import DEFAULT_REGION, Consistency, Durability, E
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.toml import Setting
-from kvproto.sizes import is_size
+from kvproto.text.sizes import is_size
 
 PARTITIONS_MAX: Final = 65_536
 REPLICAS_MAX: Final = 32

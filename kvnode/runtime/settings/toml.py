@@ -22,7 +22,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from kvproto.address import read_address
+from kvproto.text.address import read_address
 
 REQUIRED: Final = object()
 """Marks a setting that has no default."""

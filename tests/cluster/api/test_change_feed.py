@@ -16,8 +16,8 @@ import redis
 import kvclient
 from kvnode.runtime.clients.feeds import PAGE_CHANGES
 from kvproto import kv_pb2 as pb
+from kvproto.formats.parts import MARK
 from kvproto.kv_pb2_grpc import KVStub
-from kvproto.parts import MARK
 from tests.support.processes.nodes import finished, until, wait_for_topology
 from tests.support.workloads.feed_consumer import Consumer, name_of
 

@@ -7,8 +7,9 @@ import os
 import pytest
 
 import kvclient
-from kvproto import kv_pb2, kv_pb2_grpc, parts
-from kvproto.expiry import NEVER
+from kvproto import kv_pb2, kv_pb2_grpc
+from kvproto.formats import parts
+from kvproto.formats.expiry import NEVER
 from tests.support.processes.nodes import until
 
 pytestmark = pytest.mark.slow

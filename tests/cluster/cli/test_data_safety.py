@@ -19,7 +19,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.backup.folder import BackupFolder
-from kvproto import parts
+from kvproto.formats import parts
 from tests.support.processes.nodes import finished, until, wait_for_topology, without_progress
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from kvnode.cli.data import spool
 from kvnode.cli.exports import exporting, typed_reads
 from kvnode.cli.exports.rows import Missing, Row
 from kvnode.cli.main import main
-from kvproto.typed_keys import KeyType
+from kvnode.core.typed_keys import KeyType
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ from kvnode.cli.data import notes
 from kvnode.cli.main import main
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
-from kvproto import parts
+from kvproto.formats import parts
 from tests.support.processes.nodes import KVNODE, environment, free_base, until, without_progress
 
 pytestmark = pytest.mark.slow

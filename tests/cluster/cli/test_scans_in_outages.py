@@ -12,7 +12,7 @@ from kvclient._calls import scan_pages
 from kvclient.testing import Cluster
 from kvnode.cli.cluster import target
 from kvnode.cli.main import main
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.support.processes.cluster_state import wait_noticed
 from tests.support.processes.commands import suspended
 

@@ -13,8 +13,8 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
+from kvproto.formats.parts import PART_BYTES
 from kvproto.kv_pb2_grpc import KVStub
-from kvproto.parts import PART_BYTES
 from tests.support.clients.callers import large_value
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import until, wait_for_topology

@@ -12,7 +12,7 @@ from kvclient.testing import Cluster
 from kvnode.runtime.access.principals import FORWARDED_HEADER
 from kvproto import kv_pb2 as pb
 from kvproto.kv_pb2_grpc import KVStub
-from kvproto.tls import basic
+from kvproto.transport.tls import basic
 from tests.support.processes.nodes import until, wait_for_topology
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ from kvclient.testing import Cluster
 from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 from tests.support.clients.wire import call
 from tests.support.measurements import report_measurements
 from tests.support.processes.nodes import until

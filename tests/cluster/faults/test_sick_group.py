@@ -12,7 +12,7 @@ import pytest
 
 from kvclient.testing import Cluster
 from kvnode.core.ring.assignment.components import connected
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 from tests.support.measurements import report_measurements
 from tests.support.processes.sicknesses import SICK, SICKNESSES
 from tests.support.scale import is_soak, soak_bound

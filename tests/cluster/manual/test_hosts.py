@@ -36,7 +36,7 @@ exec ip netns exec {prefix}${{host##*.}} \\
 PROBE = """
 import http.client, json, sys
 import grpc
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 ca, host, methods, routes = sys.argv[1], sys.argv[2], *map(json.loads, sys.argv[3:])
 results = {}
 for kind in ("tls", "plain"):

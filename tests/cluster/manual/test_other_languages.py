@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import (
 
 from kvnode.core.settings import Limits
 from kvproto import kv_pb2, page_pb2, peer_pb2
-from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
 from tests.support.clients.wire import TIMEOUT_S, call
 from tests.support.processes.nodes import Nodes
 

@@ -13,7 +13,7 @@ import kvclient
 from kvnode.cli import admin_rpc
 from kvnode.cli.errors import CommandError
 from kvnode.lifecycle import cluster_key
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 from tests.support.processes.nodes import KVNODE, environment, finished, free_base, until
 from tests.support.processes.proxy import Proxy
 

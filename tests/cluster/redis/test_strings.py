@@ -6,7 +6,7 @@ from threading import Barrier
 
 import pytest
 
-from kvproto.parts import MANIFEST_MARK
+from kvproto.formats.parts import MANIFEST_MARK
 from tests.support.clients.resp import Error, RespClient
 from tests.support.processes.nodes import NO_SUSPICION, until
 

@@ -20,7 +20,7 @@ import kvclient
 from kvclient.testing import Cluster
 from kvnode.cli.main import main
 from kvnode.storage.durable import write_file
-from kvproto.tls import TLS, node_name
+from kvproto.transport.tls import TLS, node_name
 from tests.support.openssl import OwnAuthority, mount_secret, needs_openssl
 from tests.support.processes.nodes import until
 

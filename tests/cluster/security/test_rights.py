@@ -18,7 +18,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.cli.main import main
 from kvproto import kv_pb2 as pb
-from kvproto.parts import Card
+from kvproto.formats.parts import Card
 from tests.support.clients.callers import CLUSTER, KV, PASSWORD, Caller, client_of, large_value
 from tests.support.processes.nodes import until, wait_for_topology
 from tests.support.processes.releases import RELEASES, TODAY, unpack

@@ -27,14 +27,14 @@ from grpc_reflection.v1alpha import reflection_pb2
 import kvnode.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvclient import Right
 from kvclient.testing import Cluster
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.saved import SavedVersion, packed, saved_contents
 from kvnode.redis.execution.table import Command, all_commands
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS
 from kvproto import kv_pb2 as pb
 from kvproto import page_pb2, peer_pb2
-from kvproto.conditional import Action, ConditionalRequest, encode_request
-from kvproto.parts import Card, is_card_key, is_part_key
-from kvproto.typed_keys import MEMBER_MARK
+from kvproto.formats.conditional import Action, ConditionalRequest, encode_request
+from kvproto.formats.parts import Card, is_card_key, is_part_key
 from tests.support import seeds
 from tests.support.clients.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
 from tests.support.clients.resp import Error, RespClient

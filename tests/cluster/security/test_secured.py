@@ -21,7 +21,7 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requirement
 from kvproto import kv_pb2
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 from tests.support.certificates import Authority
 from tests.support.processes.commands import certs
 from tests.support.processes.nodes import until

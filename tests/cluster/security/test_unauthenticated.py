@@ -22,7 +22,7 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from kvproto import kv_pb2
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 from tests.support.clients import raw_callers as raw
 from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
 from tests.support.processes.commands import certs

@@ -19,7 +19,7 @@ import kvclient
 from kvclient import Right
 from kvclient.testing import Cluster
 from kvproto import kv_pb2
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 from tests.support.processes.commands import certs
 from tests.support.processes.nodes import PATIENT_CLIENT, until, wait_for_topology
 from tests.support.scale import scaled

@@ -20,8 +20,9 @@ from kvnode.core.turns.precompute import PRECOMPUTE_FROM
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage.chunks import CHUNK_BYTES
 from kvnode.storage.rocks import BLOB_BYTES
-from kvproto import http2, parts
-from kvproto.large import LARGE_BYTES
+from kvproto.formats import parts
+from kvproto.transport import http2
+from kvproto.transport.large import LARGE_BYTES
 from tests.support.processes.commands import run
 from tests.support.processes.outages import BRISK, VICTIM, Recovery, Rig, rig_for
 from tests.support.scale import scaled

@@ -21,7 +21,7 @@ from kvnode.core.versions import duplicates, record
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.types.counter import COUNTER
 from kvproto import kv_pb2
-from kvproto.counter_writers import first_writer_id
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.processes.nodes import until
 from tests.support.processes.outages import BRISK, CONVERGE_S, VICTIM, Recovery, Rig, rig_for
 from tests.support.processes.raw_puts import count_briefly, send_puts

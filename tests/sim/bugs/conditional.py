@@ -28,7 +28,7 @@ from kvnode.core.versions.dvvset import Vote
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import metadata_of
 from kvnode.core.writes.conditional import Conditional
-from kvproto.conditional import Verdict
+from kvproto.formats.conditional import Verdict
 from tests.sim.bugs.planted import Place, everywhere, mutant
 
 # ---- acceptors -----------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.requests.quorum.direct import DirectReader
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.turns import backlog
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.sim.bugs.planted import Place, mutant
 
 # ---- outcomes ------------------------------------------------------------------------------------

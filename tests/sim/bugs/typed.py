@@ -23,7 +23,7 @@ from kvnode.redis.typed import sweeps
 from kvnode.redis.typed.lists import claims, passes
 from kvnode.redis.typed.zsets import repairs, writes
 from kvnode.runtime.clients.validation import Validator
-from kvproto.conditional import Verdict
+from kvproto.formats.conditional import Verdict
 from tests.sim.bugs.planted import everywhere, mutant
 
 

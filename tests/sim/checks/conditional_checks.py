@@ -22,7 +22,7 @@ from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import Dot, Record
 from kvnode.core.versions.hlc import wall_ms
-from kvproto.conditional import Action
+from kvproto.formats.conditional import Action
 from tests.sim.checks.conditional_steps import ConditionalSteps
 from tests.sim.checks.excuses import ALL, Excuse, Finding, Granted
 from tests.sim.checks.history import NOT_APPLIED, OK, UNCERTAIN, Read, Write

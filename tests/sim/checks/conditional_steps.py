@@ -42,7 +42,7 @@ from kvnode.core.ring.types import VACANT
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version
 from kvnode.core.versions.paxos_note import NO_BALLOT, Ballot, ballot_of, split_ballot
 from kvnode.core.versions.record import DamagedRecord
-from kvproto.conditional import Verdict
+from kvproto.formats.conditional import Verdict
 from tests.sim.checks.excuses import Excuse, Finding, Granted
 from tests.sim.checks.history import NOT_APPLIED
 from tests.sim.checks.linearizability import REJECTED, ConditionalCall

@@ -10,8 +10,8 @@ from __future__ import annotations
 from kvnode.core.messages.events import ClientWrite
 from kvnode.runtime.clients.validation import has_expiry
 from kvproto import kv_pb2
-from kvproto.expiry import NEVER
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.timestamps import ms_of_hlc
 from tests.sim.checks.story import Broken
 
 

@@ -21,11 +21,11 @@ from kvnode.core.messages.journal import JournalSource
 from kvnode.core.requests.feed.cursor import Cursor, Place, decode_cursor
 from kvnode.core.requests.feed.expiries import ExpiryTally
 from kvnode.core.ring.topology import Resolve
+from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, covers, covers_all, join
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.resolve import decide
 from kvnode.core.versions.types.table import visible
-from kvproto.typed_keys import type_in
 from tests.sim.checks.excuses import ALL, Excuse, Finding, Granted
 from tests.sim.checks.history import OK, Level, Read, Write
 from tests.sim.checks.invariants import states_of

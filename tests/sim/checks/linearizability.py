@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
-from kvproto.conditional import Action, Condition, ConditionalRequest, ConditionalResult
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, ConditionalResult
 from tests.sim.checks.history import OK, UNCERTAIN
 
 REJECTED = "rejected"

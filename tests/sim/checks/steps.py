@@ -57,7 +57,7 @@ from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.record import DamagedRecord, decode, encode
 from kvnode.core.versions.touch_note import is_touched
 from kvnode.storage.port import Reader
-from kvproto.mergeable import is_mergeable
+from kvproto.formats.mergeable import is_mergeable
 from tests.sim.checks.floor_history import FloorHistory
 from tests.sim.checks.history import NOT_APPLIED, OK, Write
 from tests.sim.checks.stores import Stores, WriteOutcomes, one_dot

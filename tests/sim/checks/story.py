@@ -33,13 +33,13 @@ from kvnode.core.messages.events import (
     ReplicaWriteReply,
     Result,
 )
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.paxos_note import ballot_of, is_proposal, split_ballot
 from kvnode.core.versions.record import DamagedRecord, decode, is_metadata_only
 from kvnode.core.versions.types.counter import COUNTER, CounterState, WriterTotals
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Delete
-from kvproto.typed_keys import MEMBER_MARK
 
 KEPT = 800
 """The number of events kept per key. For a longer failure, shrink the plan instead."""

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvproto.conditional import Action, Condition, ConditionalRequest, ConditionalResult, Verdict
+from kvproto.formats.conditional import (
+    Action,
+    Condition,
+    ConditionalRequest,
+    ConditionalResult,
+    Verdict,
+)
 from tests.sim.checks.history import NOT_APPLIED, OK, UNCERTAIN
 from tests.sim.checks.linearizability import REJECTED, ConditionalCall, find_misfit
 

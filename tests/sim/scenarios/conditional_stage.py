@@ -19,7 +19,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
-from kvproto.conditional import ConditionalRequest
+from kvproto.formats.conditional import ConditionalRequest
 from tests.sim.checks.history import OK
 from tests.sim.checks.linearizability import ConditionalCall
 from tests.sim.scenarios.stage import SECOND_US, Stage

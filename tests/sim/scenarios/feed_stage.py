@@ -12,7 +12,7 @@ from kvnode.core.messages.events import WriteKind
 from kvnode.core.ring.membership import AddNode, ReplaceNode
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
-from kvproto.conditional import Action, ConditionalRequest
+from kvproto.formats.conditional import Action, ConditionalRequest
 from tests.sim.checks import feed_checks
 from tests.sim.checks.healing import let_data_arrive
 from tests.sim.checks.history import OK

@@ -23,7 +23,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import Encoded, decode, encode, make_version
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.timestamps import ms_of_hlc
 from tests.sim.checks.checker import FAILED, OK, cores
 from tests.sim.checks.healing import end_well
 from tests.sim.scenarios.clusters import (

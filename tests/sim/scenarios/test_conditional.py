@@ -16,7 +16,7 @@ from kvnode.core.requests.conditional import proposer
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.paxos_note import make_ballot
-from kvproto.conditional import Action, Condition, ConditionalRequest
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest
 from tests.sim.checks import healing
 from tests.sim.checks.excuses import Excuse
 from tests.sim.checks.history import OK, UNCERTAIN, Read

@@ -13,7 +13,7 @@ import pytest
 from kvnode.core.constants import SIBLINGS_KEPT
 from kvnode.core.requests.quorum import explain
 from kvnode.core.ring.topology import Keyspace, Resolve
-from kvproto.timestamps import CONCURRENCY_WINDOW_MS
+from kvproto.formats.timestamps import CONCURRENCY_WINDOW_MS
 from tests.sim.bugs.planted import Mutant, planted
 from tests.sim.checks.checker import OK, Read, Write
 from tests.sim.checks.healing import end_well

@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.redis.typed import sweeps
 from kvnode.runtime.clients.requests import ConditionalCall, Write
-from kvproto.conditional import Action
+from kvproto.formats.conditional import Action
 from tests.sim.checks.history import NOT_APPLIED
 from tests.sim.checks.story import Broken
 from tests.sim.run import run

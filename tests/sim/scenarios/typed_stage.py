@@ -11,8 +11,8 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
+from kvnode.core.typed_keys import MemberKey
 from kvnode.runtime.clients.requests import Request, Write
-from kvproto.typed_keys import MemberKey
 from tests.sim.checks import healing
 from tests.sim.checks.history import OK
 from tests.sim.checks.typed_history import Command

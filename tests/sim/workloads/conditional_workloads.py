@@ -20,7 +20,7 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 
 from kvnode.core.keys import StorageKey
-from kvproto.conditional import Action, Condition, ConditionalRequest, ConditionalResult
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, ConditionalResult
 from tests.sim.checks.healing import wait_until
 from tests.sim.checks.history import OK
 from tests.sim.checks.linearizability import ConditionalCall

@@ -110,7 +110,8 @@ reads and writes during conflict resolution.
 """
 
 _MODULES = (
-    "kvnode.core.", "kvnode.runtime.pump", "kvproto.counter_writers", "kvnode.storage.memory",
+    "kvnode.core.", "kvnode.runtime.pump", "kvproto.policy.counter_writers",
+    "kvnode.storage.memory",
     "tests.sim.",
 )  # fmt: skip
 

@@ -10,7 +10,7 @@ from functools import partial
 
 from kvnode.core.requests.latches.table import EXCLUSIVE
 from kvnode.core.ring.topology import Keyspace
-from kvproto.token import token
+from kvproto.formats.token import token
 from tests.sim.checks.story import Broken
 from tests.sim.world.cluster import Cluster
 

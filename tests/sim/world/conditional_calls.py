@@ -8,7 +8,7 @@ from functools import partial
 
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.operation import Operation
-from kvproto.conditional import Action, ConditionalRequest, Verdict
+from kvproto.formats.conditional import Action, ConditionalRequest, Verdict
 from tests.sim.checks.history import FAILED, OK, UNCERTAIN
 from tests.sim.checks.linearizability import REJECTED, ConditionalCall
 from tests.sim.world.calls import Call

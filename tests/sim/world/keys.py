@@ -11,7 +11,7 @@ from functools import lru_cache
 
 from kvclient._base.key_names import Entry, Name
 from kvnode.core.keys import StorageKey, decode_key, encode_key, sort_part_at
-from kvproto.reserved import LEASE_KEY_MARK
+from kvproto.formats.reserved import LEASE_KEY_MARK
 
 
 def name_of(key: bytes) -> Name:

@@ -47,8 +47,8 @@ from kvnode.runtime.peers.link import BULK, LINK, Link, Peer
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.local_member import LocalMember
 from kvproto import peer_pb2
-from kvproto.messages import check_message_size
-from kvproto.status import StreamEnded
+from kvproto.transport.messages import check_message_size
+from kvproto.transport.status import StreamEnded
 from tests.sim.checks.story import Broken
 from tests.sim.world import network
 from tests.sim.world.network import Way

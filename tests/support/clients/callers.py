@@ -11,8 +11,8 @@ import grpc
 
 import kvclient
 from kvclient.testing import Cluster
-from kvproto import parts
-from kvproto.tls import TLS
+from kvproto.formats import parts
+from kvproto.transport.tls import TLS
 
 PASSWORD = "a password"
 TIMEOUT_S = 30.0

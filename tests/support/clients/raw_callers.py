@@ -16,9 +16,9 @@ from contextvars import ContextVar
 from struct import pack
 from typing import NamedTuple
 
-from kvproto import frames
-from kvproto.frames import END_HEADERS, END_STREAM, Kind, frame
-from kvproto.tls_transport import TlsTransport
+from kvproto.transport import frames
+from kvproto.transport.frames import END_HEADERS, END_STREAM, Kind, frame
+from kvproto.transport.tls_transport import TlsTransport
 
 MIB = 1 << 20
 PIECE = bytes(1 << 14)

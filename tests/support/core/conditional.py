@@ -9,7 +9,7 @@ from kvnode.core.messages.events import PutResult
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.writes.conditional import Conditional
-from kvproto.conditional import ConditionalRequest, decode_result
+from kvproto.formats.conditional import ConditionalRequest, decode_result
 from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import KEY, topology
 

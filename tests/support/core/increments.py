@@ -14,7 +14,7 @@ from kvnode.core.versions.types.counter import (
 )
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import RemoteRecord
-from kvproto.counter_writers import first_writer_id
+from kvproto.policy.counter_writers import first_writer_id
 from tests.unit.core.builders import KEY, NOW, WALL_MS, put, record, topology, version
 
 WRITER = first_writer_id(WALL_MS + 60_000) + 5

@@ -16,7 +16,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import PeerCodec, parse_frame
 from kvnode.runtime.peers.link import payload
-from kvproto.messages import check_message_size
+from kvproto.transport.messages import check_message_size
 from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import CLUSTER_KEY, NOW, topology
 

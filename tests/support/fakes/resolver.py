@@ -7,7 +7,7 @@ import threading
 from collections import Counter
 from typing import Any
 
-from kvproto.resolver import is_ip_address
+from kvproto.transport.resolver import is_ip_address
 
 _getaddrinfo = socket.getaddrinfo
 

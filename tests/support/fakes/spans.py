@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvproto.traces import Trace
+from kvproto.formats.traces import Trace
 
 
 class Spans:

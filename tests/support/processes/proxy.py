@@ -8,7 +8,7 @@ import socketserver
 import threading
 from contextlib import suppress
 
-from kvproto.address import split_address
+from kvproto.text.address import split_address
 
 
 class Proxy(socketserver.ThreadingTCPServer):

@@ -9,9 +9,9 @@ import grpc
 
 from kvnode.core import constants
 from kvproto import kv_pb2
-from kvproto.counter_writers import first_writer_id
-from kvproto.reasons import Reason
-from kvproto.released_texts import Carrier, decode_reason
+from kvproto.formats.reasons import Reason
+from kvproto.formats.released_texts import Carrier, decode_reason
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.clients import wire
 from tests.support.processes.outages import Rig
 

@@ -11,7 +11,7 @@ from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.commands import COMMANDS
 from kvnode.cli.selection import select_cluster
 from kvnode.runtime.settings.config import default_config
-from kvproto.tls import basic, usual
+from kvproto.transport.tls import basic, usual
 from tests.support.fakes.cluster import FakeCluster
 
 URL = "kvnode://127.0.0.1:1/carts?timeout=2&region=eu&consistency=local"

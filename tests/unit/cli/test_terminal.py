@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from kvclient.results import Sibling
 from kvnode.cli import terminal
-from kvproto import parts, uploads
+from kvnode.runtime import uploads
+from kvproto.formats import parts
 from tests.unit.cli.builders import OnTerminal
 
 

@@ -4,7 +4,7 @@ import pytest
 
 import kvclient
 from kvnode.cli import admin_rpc
-from kvproto import resolver
+from kvproto.transport import resolver
 from tests.support.fakes.cluster import FakeNode
 
 pytestmark = pytest.mark.slow
@@ -15,7 +15,7 @@ def named(cluster, dns, monkeypatch):
     """A cluster of n1.test, n2.test and n3.test. A wait for a hanging name would never end."""
     monkeypatch.setattr(FakeNode, "address", property(lambda node: f"{node.id}.test:{node.port}"))
     monkeypatch.setattr(resolver, "LOOKUP_S", 3_600)
-    monkeypatch.setattr("kvproto.stream.LOOKUP_S", 3_600)
+    monkeypatch.setattr("kvproto.transport.stream.LOOKUP_S", 3_600)
     dns.hosts = {f"{name}.test": ["127.0.0.1"] for name in ("n1", "n2", "n3", "seed")}
     return cluster
 

@@ -10,9 +10,10 @@ import pytest
 import kvclient
 from kvclient import Bounds
 from kvclient._calls import large_values
+from kvnode.runtime import uploads
 from kvproto import kv_pb2 as pb
-from kvproto import parts, uploads
-from kvproto.parts import MARK, Manifest
+from kvproto.formats import parts
+from kvproto.formats.parts import MARK, Manifest
 from tests.support.fakes.cluster import FakeCluster, Row
 
 VALUE = bytes(range(256)) * 3 + MARK

@@ -13,7 +13,7 @@ import pytest
 
 from kvclient.testing.files import FAULTS_VARIABLE, KitError, make_folder
 from kvclient.testing.process import NodeProcess, command_found
-from kvproto.ready_probe import ReadyResponse
+from kvproto.transport.ready_probe import ReadyResponse
 
 pytestmark = pytest.mark.slow
 

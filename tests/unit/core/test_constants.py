@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.core import constants
 from kvnode.core.settings import Limits
-from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
 
 
 def test_record_format_can_hold_the_maximum_counts() -> None:

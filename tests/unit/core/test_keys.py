@@ -17,7 +17,7 @@ from kvnode.core.keys import (
     partition_bounds,
     partition_of_key,
 )
-from kvproto.token import token
+from kvproto.formats.token import token
 
 AWKWARD = [b"", b"\x00", b"\x00\x00", b"\x00\x01", b"\x00\xff", b"\x01", b"\xff", b"a\x00", b"a"]
 

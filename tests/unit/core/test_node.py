@@ -47,7 +47,7 @@ from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.request_tags import job_tag
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.support.core.host import Host
 from tests.support.core.single_node import ME, SESSION, clock, link, ops, single_node, writes
 from tests.unit.core.builders import (

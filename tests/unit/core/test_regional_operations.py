@@ -18,8 +18,8 @@ from kvnode.core.ring.topology import Consistency
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
-from kvproto.conditional import Action, Condition, Verdict
-from kvproto.reasons import Reason
+from kvproto.formats.conditional import Action, Condition, Verdict
+from kvproto.formats.reasons import Reason
 from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import attempt, call, result_of, stats
 from tests.support.core.feed import Consumer, key, values

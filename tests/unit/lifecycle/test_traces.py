@@ -14,8 +14,8 @@ import kvclient
 from kvclient._base import tracing
 from kvclient._routing import operation
 from kvproto import kv_pb2
-from kvproto.token import partition_of, token
-from kvproto.traces import Trace, of_header
+from kvproto.formats.token import partition_of, token
+from kvproto.formats.traces import Trace, of_header
 from tests.support.fakes.spans import Spans
 from tests.unit.lifecycle.builders import Cluster, Node
 from tests.unit.runtime.builders import turns

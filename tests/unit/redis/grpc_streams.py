@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from kvclient._calls.commands import request_of
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 from tests.unit.runtime.builders import until
 
 

@@ -12,8 +12,8 @@ from kvnode.redis.server.grpc_requests import is_data_command
 from kvnode.redis.server.grpc_streams import UNSENT_RESPONSES_MAX
 from kvnode.redis.server.reply_trees import DEPTH_MAX, TooDeep, fill
 from kvproto import kv_pb2 as pb
-from kvproto.commands import COMMANDS_MAX
-from kvproto.status import Code, StreamEnded
+from kvproto.formats.commands import COMMANDS_MAX
+from kvproto.transport.status import Code, StreamEnded
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.grpc_streams import Talk, talking
 from tests.unit.runtime.builders import until

@@ -14,7 +14,7 @@ from kvnode.redis.commands import key_estimates, scans
 from kvnode.redis.procedures.driver import Driver
 from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.clients.requests import Write
-from kvproto.parts import MARK
+from kvproto.formats.parts import MARK
 from tests.unit.redis.builders import PATIENT
 
 pytestmark = pytest.mark.site(**PATIENT)

@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.writes.put import Delete, Put
 from kvnode.redis.values import stored as stored_values
 from kvnode.runtime.clients.requests import Read, Write
-from kvproto.parts import MARK, PART_BYTES, Manifest, card_of, split, whole
+from kvproto.formats.parts import MARK, PART_BYTES, Manifest, card_of, split, whole
 
 LIMIT = 100
 LARGE = bytes(range(251)) * 5

@@ -15,7 +15,7 @@ from kvnode.redis.typed.sweeps import check
 from kvnode.redis.values import rewrites
 from kvnode.redis.values.stored import Update
 from kvnode.runtime.clients.requests import Decision, WriteResult
-from kvproto.conditional import Verdict
+from kvproto.formats.conditional import Verdict
 from kvproto.peer_pb2 import HomeRequest, HomeResponse
 from tests.unit.core.builders import regional_topology
 from tests.unit.redis.builders import PATIENT, fails

@@ -13,8 +13,8 @@ from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.writes.put import Put
 from kvnode.redis.values import leases, rewrites
 from kvnode.runtime.clients.requests import ConditionalCall, Read, ScanRequest, Write
-from kvproto.conditional import Action, ConditionalRequest
-from kvproto.parts import is_card_key
+from kvproto.formats.conditional import Action, ConditionalRequest
+from kvproto.formats.parts import is_card_key
 from tests.unit.core.builders import topology
 from tests.unit.redis.builders import lose_latches, on_a_node
 

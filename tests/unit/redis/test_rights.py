@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.core.ring.rights import Right, Role, User
 from kvnode.runtime.clients.rights.permits import AuthorizingValidator
-from kvproto.token import token
+from kvproto.formats.token import token
 from tests.support.clients.resp import Error
 from tests.unit.redis.builders import certificate, on_a_node
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvnode.core.ring.rights import Right, Role
 from kvnode.redis.commands import scans
-from kvproto.token import token_bytes
+from kvproto.formats.token import token_bytes
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.users import connect_as_user
 

@@ -12,7 +12,7 @@ from kvnode.core.requests.scan.latched_page import LatchedPage
 from kvnode.redis.commands.key_copies import run_handler
 from kvnode.redis.state.session import node_session
 from kvnode.runtime.clients.requests import ScanRequest
-from kvproto.token import token
+from kvproto.formats.token import token
 from tests.unit.redis.builders import PATIENT, fails, hold, on_a_node
 
 

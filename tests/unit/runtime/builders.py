@@ -32,7 +32,7 @@ from kvnode.runtime.pump import Pump, now_us
 from kvnode.runtime.tracing import Tracing
 from kvnode.storage.port import Position
 from kvproto import peer_pb2
-from kvproto.traces import Trace, extract
+from kvproto.formats.traces import Trace, extract
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.members import start_member
 from tests.support.processes.nodes import free_base

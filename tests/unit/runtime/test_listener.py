@@ -25,9 +25,9 @@ from kvnode.runtime import listener as door_module
 from kvnode.runtime.access import unauthenticated
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
-from kvproto import frames, http2
-from kvproto.status import Code, Status, StreamEnded
-from kvproto.stream import ClientEnd, ServerEnd, call_unary, dial
+from kvproto.transport import frames, http2
+from kvproto.transport.status import Code, Status, StreamEnded
+from kvproto.transport.stream import ClientEnd, ServerEnd, call_unary, dial
 from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run, until
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.runtime.relayed_calls import CALL_BYTES, RelayedCalls
-from kvproto.frames import END_HEADERS, END_STREAM, PADDED, PREFACE, Kind, frame
+from kvproto.transport.frames import END_HEADERS, END_STREAM, PADDED, PREFACE, Kind, frame
 
 SETTINGS = frame(Kind.SETTINGS, 0, 0)
 CUTS = st.lists(st.integers(1, 40), min_size=1, max_size=5)

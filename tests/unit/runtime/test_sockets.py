@@ -14,8 +14,8 @@ import pytest
 import uvloop
 
 from kvnode.runtime import sockets
-from kvproto import resolver
-from kvproto.stream import unacknowledged_bytes
+from kvproto.transport import resolver
+from kvproto.transport.stream import unacknowledged_bytes
 from tests.support.processes.nodes import free_base, until
 
 Listen = Callable[[str], list[str]]

@@ -29,7 +29,7 @@ from kvnode.runtime import span_export, tracing
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.tracing import Tracing
 from kvproto import kv_pb2, peer_pb2
-from kvproto.traces import Trace, pack
+from kvproto.formats.traces import Trace, pack
 from tests.support.fakes.collector import collecting
 from tests.support.fakes.spans import Spans
 from tests.support.processes.nodes import until

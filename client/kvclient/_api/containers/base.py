@@ -24,7 +24,7 @@ from kvclient.errors import (
     WrongType,
     unrepeatable,
 )
-from kvproto.real_time import monotonic
+from kvproto.process.real_time import monotonic
 
 _BLOCK_S = 0.001, 60.0
 """The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""

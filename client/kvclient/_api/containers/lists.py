@@ -22,7 +22,7 @@ from kvclient._calls.members import (
 )
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 End: TypeAlias = Literal["left", "right"]
 

@@ -13,7 +13,7 @@ from kvclient._calls.commands import Pipeline
 from kvclient._routing.operation import Operation
 from kvclient.testing.call_faults.calls import Call, Site
 from kvclient.testing.call_faults.outcomes import Outcome
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 
 
 class Failure(NamedTuple):

@@ -19,8 +19,8 @@ import hiredis
 
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports.from_redis.urls import PASSWORD_VARIABLE, Server
-from kvproto.connection_race import connect_first
-from kvproto.resolver import resolve
+from kvproto.transport.connection_race import connect_first
+from kvproto.transport.resolver import resolve
 
 Command: TypeAlias = tuple[str | bytes | int, ...]
 

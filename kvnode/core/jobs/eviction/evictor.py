@@ -41,7 +41,7 @@ from kvnode.core.tasks.steps import (
     Together,
     Until,
 )
-from kvproto.token import token_bytes
+from kvproto.formats.token import token_bytes
 
 EVICTION_DELAY_US = 20_000
 """How long reads and writes accumulate before the job handles them together."""

@@ -13,7 +13,7 @@ from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.paxos_note import is_proposal, paxos_note_of
 from kvnode.core.versions.receipts import has_put, writer_of
 from kvnode.core.versions.record import only_extension
-from kvproto.reserved import LOCK_WRITE_MARK
+from kvproto.formats.reserved import LOCK_WRITE_MARK
 
 _UNMARKED_LOCK = re.compile(rb"[^:]{0,255}:\d+:[0-9a-f]{32}(?:\Z| waiters:)| waiters:")
 """The start of a lock's value, with a holder or reserved (kvclient._calls.lock_state)."""

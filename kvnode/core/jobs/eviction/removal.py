@@ -40,8 +40,14 @@ from kvnode.core.versions.types.table import (
 )
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Delete
-from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict, decode_result
-from kvproto.parts import card_of
+from kvproto.formats.conditional import (
+    Action,
+    Condition,
+    ConditionalRequest,
+    Verdict,
+    decode_result,
+)
+from kvproto.formats.parts import card_of
 
 DELETES_PER_STEP = 64
 """The number of members or parts that are deleted together. More take further steps."""

@@ -18,7 +18,7 @@ from kvnode.core.ring.regions.stages import absent_members
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Keyspace, TransferStage
 from kvnode.core.ring.vacancies import under_replicated
-from kvproto.formatting import count, listed, size
+from kvproto.text.formatting import count, listed, size
 
 _REVIVE = "start it or fix the fault that `kvnode status` shows"
 """The advice for an unreachable node, which may be running with a stalled disk or a broken link."""

@@ -19,7 +19,7 @@ from kvnode.core.membership.paxos.proposer import Proposer
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.replica.replica import Replica
 from kvnode.core.requests.quorum.coordinator import Coordinator
-from kvproto.formatting import abridged, count
+from kvproto.text.formatting import abridged, count
 
 
 class RejoinProgress:

@@ -20,8 +20,8 @@ from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.runner import Runner
 from kvnode.core.tasks.service import Service
 from kvnode.core.tasks.steps import Sleep, Steps, Until
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.record import DamagedRecord
-from kvproto.typed_keys import MEMBER_MARK
 
 SUMMARIES_MAX = 8_192
 """The most summaries on one node. It limits the work of a turn that clears a partition."""

@@ -26,7 +26,7 @@ from collections.abc import Iterable
 from kvnode.core.messages.events import Instant, NodeNumber, PeerClock
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
-from kvproto.formatting import abridged
+from kvproto.text.formatting import abridged
 
 NEWS_MS = 50
 """Clock skew is re-evaluated when a wall clock's offset changes by more than this many ms."""

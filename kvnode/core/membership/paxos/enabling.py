@@ -15,7 +15,7 @@ from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import Change, EnableConditionalWrites
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
-from kvproto.formatting import listed
+from kvproto.text.formatting import listed
 
 ENABLING_ID = b"conditional writes"
 """All nodes use the same id, so that the change is made once even if several propose it."""

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import Change, RemoveNode, ReplaceNode
 from kvnode.core.ring.topology import Topology
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 
 class ProposalResult(Enum):

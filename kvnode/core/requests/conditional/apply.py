@@ -18,7 +18,7 @@ from kvnode.core.constants import EXPIRES_MS_MAX
 from kvnode.core.requests.conditional.register import Register
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.receipts import Receipt, encode_receipt, find_receipt, trim_receipts
-from kvproto.conditional import (
+from kvproto.formats.conditional import (
     NUMBER_MAX,
     NUMBER_MIN,
     Action,
@@ -27,7 +27,7 @@ from kvproto.conditional import (
     ConditionalResult,
     Verdict,
 )
-from kvproto.expiry import NEVER, stored_expiry
+from kvproto.formats.expiry import NEVER, stored_expiry
 
 _NUMBER_DIGITS = len(str(NUMBER_MAX))
 

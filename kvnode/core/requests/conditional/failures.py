@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome, Status
 from kvnode.core.requests.conditional.round import Call, Round
 from kvnode.core.ring.topology import Topology
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 _REFUSALS = {
     Status.ABSTAINED: "cannot read its copy of the key",

@@ -79,7 +79,7 @@ from kvnode.core.versions.record import Encoded, metadata_of
 from kvnode.core.versions.types.table import ruling_proposal
 from kvnode.core.writes.conditional import Conditional, Declined
 from kvnode.core.writes.operation import InvalidWrite
-from kvproto.conditional import Action, ConditionalResult, Verdict, encode_result
+from kvproto.formats.conditional import Action, ConditionalResult, Verdict, encode_result
 
 BATCH_MAX = 128
 """The maximum number of operations on one key that one round decides."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.ring.topology import Resolve
+from kvnode.core.typed_keys import type_in, wrong_type
 from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced, identity_of
 from kvnode.core.versions.dvvset import Record, Version, assemble, trim_context, with_event
 from kvnode.core.versions.hlc import Timestamp, timestamp
@@ -38,10 +39,9 @@ from kvnode.core.versions.types.table import (
     without_replaced_tombstones,
 )
 from kvnode.core.writes.operation import InvalidWrite, Site
-from kvproto.conditional import ConditionalResult, Verdict
-from kvproto.reasons import Reason
-from kvproto.reserved import MANIFEST_MARK
-from kvproto.typed_keys import type_in, wrong_type
+from kvproto.formats.conditional import ConditionalResult, Verdict
+from kvproto.formats.reasons import Reason
+from kvproto.formats.reserved import MANIFEST_MARK
 
 _EARLIEST = timestamp(1)
 """The lowest timestamp of a tombstone, because the tombstone index reserves the time 0."""

@@ -13,7 +13,7 @@ from kvnode.core.ring.quorums import Quorum
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.core.versions.paxos_note import NO_BALLOT, Ballot
 from kvnode.core.versions.record import Encoded
-from kvproto.conditional import ConditionalResult
+from kvproto.formats.conditional import ConditionalResult
 
 NOT_SET = Instant(0)
 _is_answered = attrgetter("is_answered")

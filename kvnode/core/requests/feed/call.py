@@ -44,8 +44,8 @@ from kvnode.core.requests.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.scopes import reads_within
-from kvproto.reasons import Reason
-from kvproto.stragglers import CONCLUSIVE
+from kvproto.formats.reasons import Reason
+from kvproto.policy.stragglers import CONCLUSIVE
 
 REFRESH_US = 2_000_000
 """The interval at which an idle call reads the journals without being woken. Its cursor then keeps

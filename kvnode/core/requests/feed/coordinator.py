@@ -12,7 +12,7 @@ from kvnode.core.messages.journal import JournalResponse, JournalWake
 from kvnode.core.requests.feed.call import FeedCall, Moment, failed
 from kvnode.core.requests.feed.cursor import decode_cursor
 from kvnode.core.requests.feed.local_requests import LocalRequests
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 
 class FeedCoordinator:

@@ -36,15 +36,15 @@ from kvnode.core.requests.quorum.internal_requests import INTERNAL
 from kvnode.core.requests.quorum.strict_read import StrictGet
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import decode, only_extension
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.table import ruling_proposal, type_of
 from kvnode.core.writes.conditional import Conditional
-from kvproto.conditional import Action, ConditionalRequest, Verdict, decode_result
-from kvproto.reasons import Reason
-from kvproto.typed_keys import type_in
+from kvproto.formats.conditional import Action, ConditionalRequest, Verdict, decode_result
+from kvproto.formats.reasons import Reason
 
 FIRST_READS, READS_MAX = 16, 256
 """The number of keys in a page's first batch of reads, and the most in a later one."""

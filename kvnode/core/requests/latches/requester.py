@@ -20,7 +20,7 @@ from kvnode.core.requests.latches.table import LatchRequest, LatchTable, Modes
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.features import FeatureLevel, PeerLevels
 from kvnode.core.ring.topology import Topology
-from kvproto.token import TOKEN_BITS
+from kvproto.formats.token import TOKEN_BITS
 
 PART_LATCHES_MAX = 4_096
 """The most latches in one request. More are divided into parts in the order of their names."""

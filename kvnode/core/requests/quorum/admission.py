@@ -13,7 +13,7 @@ cheap.
   a burst and only adds delay. Until it has drained, it is limited to the work that fits into the
   target, although an idle share may still queue a few operations. A queue never counts as standing
   while concurrency is deliberately held back.
-- Concurrency is limited to what completes within the target (kvproto.concurrency).
+- Concurrency is limited to what completes within the target (kvproto.policy.concurrency).
 - A queued operation is refused if its deadline has passed or would pass before it completes.
 
 Invariants:
@@ -44,7 +44,7 @@ from kvnode.core.messages.events import (
     SessionId,
 )
 from kvnode.core.requests.quorum.refusals import refused
-from kvproto.concurrency import FEW, ConcurrencyLimit
+from kvproto.policy.concurrency import FEW, ConcurrencyLimit
 
 QUANTUM = 32
 """How many of one client's queued operations start before the next client's queue is served.

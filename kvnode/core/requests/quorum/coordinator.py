@@ -63,10 +63,10 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
-from kvproto.formatting import listed
-from kvproto.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
-from kvproto.reasons import Reason
-from kvproto.stragglers import CONCLUSIVE
+from kvproto.formats.reasons import Reason
+from kvproto.policy.hot_reads import COUNTED_KEYS_MAX, HOT_READS, in_turn
+from kvproto.policy.stragglers import CONCLUSIVE
+from kvproto.text.formatting import listed
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
 _GENERAL_READS = (ReadOp, StrictRead)

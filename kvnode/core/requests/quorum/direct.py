@@ -24,12 +24,12 @@ from kvnode.core.messages.events import ClientDigest, ClientGet, DigestResult, G
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.typed_keys import type_in
 from kvnode.core.versions.context import open_watermark, sign_context, sign_vector
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, covers_all
 from kvnode.core.versions.record import VisibleValue, decode, decode_pairs, digest_of
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.table import visible
-from kvproto.typed_keys import type_in
 
 NO_DIGEST = 0
 """The digest that a node returns when its record of a key must not count towards r."""

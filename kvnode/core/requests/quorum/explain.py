@@ -34,7 +34,7 @@ from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import Decision, counted_votes, losers_to, rule_for
 from kvnode.core.versions.types.table import has_increments, ruling_proposal, type_of
-from kvproto.replica_answers import ABSENT, PENDING, RECORD, UNREADABLE, code_of
+from kvproto.formats.replica_answers import ABSENT, PENDING, RECORD, UNREADABLE, code_of
 
 
 def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:

@@ -12,7 +12,7 @@ from kvnode.core.messages.events import (
     Outcome,
     PutResult,
 )
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 
 @dataclass(slots=True)

@@ -30,7 +30,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.requests.quorum.forward_op import ForwardOp
 from kvnode.core.requests.quorum.operations import Operations
 from kvnode.core.writes.conditional import Conditional, Declined
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 _CANNOT_PROPOSE = (
     ErrorCode.UNAVAILABLE,

@@ -38,9 +38,9 @@ from kvnode.core.requests.quorum.usage import Usage
 from kvnode.core.requests.quorum.write_op import WriteOp
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
-from kvproto.formatting import listed
-from kvproto.replica_answers import UNREACHED
-from kvproto.stragglers import Stragglers
+from kvproto.formats.replica_answers import UNREACHED
+from kvproto.policy.stragglers import Stragglers
+from kvproto.text.formatting import listed
 
 _Request = TypeVar("_Request", ClientGet, ClientWrite)
 InFlight = OptimisticRead | ReadOp | WriteOp | ForwardOp

@@ -55,9 +55,9 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, encode, is_context_only
 from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import Decision, is_conflict, rule_for
-from kvproto.reasons import Reason
-from kvproto.replica_answers import UNREACHED, UNREADABLE, code_of
-from kvproto.stragglers import CONCLUSIVE
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import UNREACHED, UNREADABLE, code_of
+from kvproto.policy.stragglers import CONCLUSIVE
 
 _SESSION_UNMET = "no reachable replica has all the writes that this session has seen"
 

@@ -10,7 +10,7 @@ from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages.events import ClientGet, ClientWrite, ErrorCode, Failure, Instant, Outcome
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock, Timestamp
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 CLOCK_IS_OFF = "this node's clock differs from the cluster's time, so it coordinates no requests"
 

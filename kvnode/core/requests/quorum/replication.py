@@ -36,8 +36,8 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, vector_of
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.writer_context import writer_context
-from kvproto.reasons import Reason
-from kvproto.replica_answers import REFUSED, UNREACHED
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import REFUSED, UNREACHED
 
 _NODE_REFUSALS = (
     Status.ABSTAINED, Status.REFUSED_FULL, Status.REFUSED_LOAD, Status.REFUSED_EPOCH,

@@ -38,7 +38,14 @@ from kvnode.core.versions.record import (
     metadata_of,
 )
 from kvnode.core.versions.resolve import Confidence, Decision, decide, rule_for
-from kvproto.replica_answers import ABSENT, DAMAGED, KEEPS_NOTHING, PENDING, RECORD, UNREACHED
+from kvproto.formats.replica_answers import (
+    ABSENT,
+    DAMAGED,
+    KEEPS_NOTHING,
+    PENDING,
+    RECORD,
+    UNREACHED,
+)
 
 
 class ReadReplies:

@@ -14,6 +14,7 @@ from kvnode.core.keys import StorageKey, called, is_part
 from kvnode.core.messages.events import ClientWrite, ErrorCode
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.topology import Evict
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType, is_pop_claim
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import visible
@@ -21,10 +22,9 @@ from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
-from kvproto.conditional import Action, Condition, ConditionalRequest
-from kvproto.parts import is_card_key, part_index
-from kvproto.reserved import is_lease_key
-from kvproto.typed_keys import MEMBER_MARK, KeyType, is_pop_claim
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest
+from kvproto.formats.parts import is_card_key, part_index
+from kvproto.formats.reserved import is_lease_key
 
 _BOOKKEEPING = (MEMBER_MARK + KeyType.STREAM.letter, MEMBER_MARK + b"j")
 """The entry keys of a stream's marker and of a sorted set's bounds."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.messages.events import ClientGet, Detail, ErrorCode, Failure, GetResult, Outcome
+from kvnode.core.typed_keys import type_in, wrong_type
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.types.counter import COUNTER
-from kvproto.reasons import Reason
-from kvproto.typed_keys import type_in, wrong_type
+from kvproto.formats.reasons import Reason
 
 _NO_DETAIL = Detail((), (), "", (), (), False, False)
 

@@ -53,7 +53,7 @@ from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import FutureRecord, InvalidWrite, RemoteRecord
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 
 _BATCH_MAX = 128
 """The maximum number of writes in one batch. It is limited because a batch may be split once for

@@ -43,8 +43,8 @@ from kvnode.core.messages.events import (
 from kvnode.core.replica.replica import AppliedWrite
 from kvnode.core.ring.quorums import Quorum, Quorums, by_need, lacking, progress
 from kvnode.core.versions.dvvset import Record
-from kvproto.reasons import Reason
-from kvproto.replica_answers import ACKNOWLEDGED, PENDING, UNREACHED
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import ACKNOWLEDGED, PENDING, UNREACHED
 
 _deadline_of = attrgetter("deadline_us")
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.

@@ -20,7 +20,7 @@ from kvnode.core.requests.scan.page import PagePart
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.record import DELETED, timestamp_of
 from kvnode.core.versions.saved import header_of, saved
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.timestamps import ms_of_hlc
 
 RECENT_MS = 1_000
 """A scan repeats the reads of at most the keys that the cluster can delete in this time."""

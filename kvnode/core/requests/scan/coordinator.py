@@ -94,8 +94,8 @@ from kvnode.core.ring.topology import Consistency
 from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
-from kvproto.reasons import Reason
-from kvproto.replica_answers import PENDING, UNREACHED
+from kvproto.formats.reasons import Reason
+from kvproto.formats.replica_answers import PENDING, UNREACHED
 
 _PERMANENT_ERRORS = (ErrorCode.UNKNOWN_KEYSPACE,)
 """Errors that are reported even if the page has partial results, because the next page would only

@@ -45,7 +45,7 @@ from kvnode.core.messages.scans import (
 from kvnode.core.requests.scan.hinted_range import HintedRange
 from kvnode.core.requests.scan.merging import digest_of, record_row
 from kvnode.core.ring.quorums import Quorum
-from kvproto.typed_keys import type_in
+from kvnode.core.typed_keys import type_in
 
 _MARGIN_DIVISOR = 10
 """A scan page is returned with the keys found so far when only 1/`_MARGIN_DIVISOR` of the request's

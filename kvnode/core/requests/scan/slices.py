@@ -47,8 +47,8 @@ from kvnode.core.requests.scan.merging import digest_of
 from kvnode.core.requests.scan.tree_check import TreeCheck, xor_of_records
 from kvnode.core.tasks.runner import Runner, TaskGroup
 from kvnode.core.tasks.steps import Sleep, Steps
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
-from kvproto.typed_keys import MEMBER_MARK
 
 _compiled = compiled("filter_slice")
 _TOKEN_BYTES = 8

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from kvnode.core.ring.types import DEFAULT_REGION, Consistency, Keyspace, Region, Resolve
-from kvproto.formatting import listed
+from kvproto.text.formatting import listed
 
 
 class SettingFault(NamedTuple):

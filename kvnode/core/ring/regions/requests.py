@@ -21,8 +21,8 @@ from kvnode.core.ring.region_layout import (
 from kvnode.core.ring.regions.stages import with_state
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import MemberState, PreferenceList, Region, RegionState
-from kvproto.formatting import count, listed
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
+from kvproto.text.formatting import count, listed
 
 
 class AddRegion(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from kvnode.core.ring.region_layout import total_replicas
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Consistency, RegionState
-from kvproto.formatting import listed
+from kvproto.text.formatting import listed
 
 
 def region_warnings(before: Topology, after: Topology) -> Iterator[str]:

@@ -43,14 +43,14 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
+from kvnode.core.typed_keys import TYPED_MARK
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.base import Crdt
 from kvnode.core.versions.types.header import Header, cleared_by
-from kvproto.reasons import ErrorWithReason, Reason
-from kvproto.typed_keys import TYPED_MARK
+from kvproto.formats.reasons import ErrorWithReason, Reason
 
 FORMAT = 1
 _BASE, _VALUE, _CUT, _SURE = 1, 2, 4, 8

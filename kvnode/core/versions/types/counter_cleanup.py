@@ -2,7 +2,7 @@
 
 A counter keeps a total for each writer, also after a delete, because a writer that continues would
 otherwise bring its whole total back. A writer's id says when the writer ends
-(kvproto.counter_writers). After that its total is final, and the cleanup job
+(kvproto.policy.counter_writers). After that its total is final, and the cleanup job
 (kvnode.core.jobs.reaping.cleanup) can do one of two things:
 
 - *Fold* the ended writers into one sum. The counter's value does not change.
@@ -36,7 +36,7 @@ from kvnode.core.versions.types.counter import (
     WriterTotals,
 )
 from kvnode.core.versions.types.header import cleared_by
-from kvproto.counter_writers import writer_end_ms
+from kvproto.policy.counter_writers import writer_end_ms
 
 
 def gone_at(state: CounterState) -> int | None:

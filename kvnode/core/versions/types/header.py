@@ -20,8 +20,8 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
-from kvproto.timestamps import LOGICAL_BITS
-from kvproto.typed_keys import KeyType
+from kvnode.core.typed_keys import KeyType
+from kvproto.formats.timestamps import LOGICAL_BITS
 
 SWEEP_INTERVAL_MS = 60_000
 """A key that is deleted again and again, and so never rests, is swept at this interval."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.commands.sorted_sets.members import members_reply
 from kvnode.redis.commands.sorted_sets.ranges import store
 from kvnode.redis.execution.table import (
@@ -32,7 +33,6 @@ from kvnode.redis.typed.keys import (
 )
 from kvnode.redis.typed.member_writes import STORE_DIFFERENCES
 from kvnode.redis.typed.zsets.layout import Scored, scored
-from kvproto.typed_keys import KeyType
 
 _Scores: TypeAlias = dict[bytes, float]
 

@@ -8,6 +8,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.execution.table import (
     ONE_KEY,
     READS,
@@ -37,7 +38,6 @@ from kvnode.redis.typed.zsets import writes
 from kvnode.redis.typed.zsets.layout import Scored, member_name, score_in, scored
 from kvnode.redis.typed.zsets.reads import IndexReader
 from kvnode.redis.values.access import for_writer
-from kvproto.typed_keys import KeyType
 
 _PARSED_AT_ONCE: Final = 8_192
 """ZADD lets other connections run after parsing this many arguments. It must be even."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.commands.sorted_sets.members import members_reply
 from kvnode.redis.commands.sorted_sets.range_arguments import (
     Parser,
@@ -39,7 +40,6 @@ from kvnode.redis.typed.zsets.bounds import BOUNDS_MS
 from kvnode.redis.typed.zsets.layout import Interval, Scored, member_name, scored
 from kvnode.redis.typed.zsets.reads import CHECKED_ENTRIES, IndexReader
 from kvnode.redis.values.access import for_writer
-from kvproto.typed_keys import KeyType
 
 _BY_MEMBER: Final = (
     "If the scores differ, for which Redis defines no result, it reads all members and "

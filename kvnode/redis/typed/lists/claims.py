@@ -39,9 +39,9 @@ from kvnode.redis.typed.homes import Procedure, call_home, home_procedure
 from kvnode.redis.typed.keys import Member, member_key
 from kvnode.redis.typed.lists.home import HomeList
 from kvnode.runtime.clients.requests import ConditionalCall, Decision
-from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
-from kvproto.expiry import NEVER
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.timestamps import ms_of_hlc
 
 POP_BYTES_MAX = 8 << 20
 """A pop with a count takes no further items once it has this many bytes."""

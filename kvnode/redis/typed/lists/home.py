@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.jobs.summaries.summary import Question
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, execute, wait
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries
@@ -29,7 +30,6 @@ from kvnode.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from kvnode.redis.values.headers import header_write, retire
 from kvnode.redis.values.stored import generation_of
 from kvnode.runtime.clients.requests import Request
-from kvproto.typed_keys import KeyType
 
 STILL_COUNTING = "the list has a new home, which is still counting its items: try again"
 _MARK_TICKS = 64

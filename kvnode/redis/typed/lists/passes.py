@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from itertools import groupby
 
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import Steps, sleep, without_use
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.list_entries import FIRST, LAST, after, claim_in, offset_of
@@ -16,8 +17,7 @@ from kvnode.redis.state.list_memory import ListMemory, Watch
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import Member, Span, TypedKey
 from kvnode.redis.values.wholes import patiently
-from kvproto.timestamps import ms_of_hlc
-from kvproto.typed_keys import KeyType
+from kvproto.formats.timestamps import ms_of_hlc
 
 PAGE_ITEMS = 128
 """The items in one page of a pass. The core does not throttle pages of up to this size."""

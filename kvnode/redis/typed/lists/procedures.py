@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages.events import Failure, Outcome
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps, error_of, execute, without_use
 from kvnode.redis.protocol.replies import CommandError, Reply, WrongType
 from kvnode.redis.state import list_entries
@@ -24,9 +25,8 @@ from kvnode.redis.typed.lists import claims
 from kvnode.redis.typed.lists.home import HomeList, Walk
 from kvnode.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.redis.values.headers import MEMBER_PROBES, scan_for_member
-from kvproto.conditional import Verdict
-from kvproto.reasons import Reason
-from kvproto.typed_keys import KeyType
+from kvproto.formats.conditional import Verdict
+from kvproto.formats.reasons import Reason
 
 _Body = Callable[[HomeList, list[bytes]], Steps[Reply]]
 _ATTEMPTS_MAX = 8

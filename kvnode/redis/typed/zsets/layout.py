@@ -19,8 +19,8 @@ import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from kvnode.core.typed_keys import SCORE_BOUNDS, KeyType
 from kvnode.redis.typed.keys import ID_BYTES, Member, Span, member_id
-from kvproto.typed_keys import SCORE_BOUNDS, KeyType
 
 LABEL_BYTES = 256
 """An index entry has at most this many bytes of its member."""

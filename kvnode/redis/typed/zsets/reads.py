@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS, PAGE_KEYS_SMALL
 from kvnode.core.jobs.summaries.summary import Question
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import REQUESTS_PER_STEP, Steps
 from kvnode.redis.state.session import Session
 from kvnode.redis.typed.keys import Member, TypedKey
@@ -35,7 +36,6 @@ from kvnode.redis.typed.zsets.layout import (
     tie_of,
 )
 from kvnode.redis.typed.zsets.repairs import repair_later
-from kvproto.typed_keys import KeyType
 
 CHECKED_ENTRIES = 64
 """A count or an offset of up to this many index entries checks each against its member."""

@@ -17,6 +17,7 @@ from typing import Final
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages.events import GetResult
 from kvnode.core.ring.topology import Consistency
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete, Put
@@ -28,8 +29,7 @@ from kvnode.redis.typed.zsets.bounds import BOUNDS
 from kvnode.redis.typed.zsets.layout import INDEX, MEMBERS, entry_of, member_name_in
 from kvnode.redis.values.headers import header_write, member_scan
 from kvnode.runtime.clients.requests import Read, Write
-from kvproto.expiry import NEVER
-from kvproto.typed_keys import MEMBER_MARK
+from kvproto.formats.expiry import NEVER
 
 log = logging.getLogger(__name__)
 

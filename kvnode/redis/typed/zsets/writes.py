@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 from kvnode.core.messages.events import Failure
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import Steps, as_node, error_of, write_all
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state.session import Session
@@ -32,8 +33,7 @@ from kvnode.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.redis.values.access import for_writer
 from kvnode.redis.values.stored import Update
 from kvnode.runtime.clients.requests import Request
-from kvproto.expiry import NEVER
-from kvproto.typed_keys import KeyType
+from kvproto.formats.expiry import NEVER
 
 Rescore = Callable[[float | None], float | None]
 """Gets a member's score, or None if it is absent, and returns the score that it should have."""

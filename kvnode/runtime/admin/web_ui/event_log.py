@@ -19,7 +19,7 @@ from kvnode.core.node import Node
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import KEYSPACE_SETTINGS
 from kvproto import page_pb2
-from kvproto.formatting import count
+from kvproto.text.formatting import count
 
 _EVENTS_PER_KIND = 25
 _SAME_EVENT_S = 10.0

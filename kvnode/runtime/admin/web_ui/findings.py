@@ -21,6 +21,7 @@ from kvnode.core.ring.membership import can_decide
 from kvnode.core.ring.topology import Member
 from kvnode.core.ring.types import VACANT
 from kvnode.core.ring.vacancies import under_replicated
+from kvnode.reports import ailments, failed_jobs, reachability, region_links
 from kvnode.runtime.admin.web_ui.snapshot import (
     CUT_OFF,
     DOWN,
@@ -30,8 +31,7 @@ from kvnode.runtime.admin.web_ui.snapshot import (
     OperationRates,
 )
 from kvnode.runtime.settings.toml import is_loopback
-from kvproto import ailments, failed_jobs, reachability, region_links
-from kvproto.formatting import abridged, count, listed, size
+from kvproto.text.formatting import abridged, count, listed, size
 
 _FAILING = 0.01
 """The fraction of failed operations above which the web UI reports a problem.

@@ -27,6 +27,7 @@ from kvnode.core.messages.events import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.ring.headroom import FailureImpact, Health, ReplicaOverlap, location
 from kvnode.core.ring.topology import Keyspace, Member, Topology
+from kvnode.reports import region_links
 from kvnode.runtime.admin.web_ui.event_log import merge_events
 from kvnode.runtime.admin.web_ui.findings import findings, headline
 from kvnode.runtime.admin.web_ui.key_text import escape
@@ -40,12 +41,12 @@ from kvnode.runtime.admin.web_ui.snapshot import (
 from kvnode.runtime.admin.web_ui.timeline import HOUR_STEP_S, chart
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.settings.toml import http_address
-from kvproto import kv_pb2, page_pb2, region_links
-from kvproto.formatting import elapsed
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import call_unary
-from kvproto.tls import TLS
-from kvproto.usage import cluster_usage, node_usage
+from kvproto import kv_pb2, page_pb2
+from kvproto.policy.usage import cluster_usage, node_usage
+from kvproto.text.formatting import elapsed
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import TLS
 
 _POLL_TIMEOUT_S = 0.8
 _FRESH_S = 0.9

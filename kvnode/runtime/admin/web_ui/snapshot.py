@@ -10,8 +10,9 @@ from functools import cached_property
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.ring.headroom import FailureImpact, Health, ReplicaOverlap
 from kvnode.core.ring.topology import Member, Topology
+from kvnode.reports import reachability
 from kvnode.runtime.clients.latencies import BOUNDS_US
-from kvproto import page_pb2, reachability
+from kvproto import page_pb2
 
 DOWN, SILENT, UNHEARD = "down", "silent", "unheard"
 """Node states that a node cannot report itself.

@@ -32,7 +32,7 @@ from kvnode.runtime.access.principals import CALLER, Principal, denial, login_fa
 from kvnode.runtime.clients.requests import ScanRequest
 from kvnode.runtime.clients.scans import build_scan
 from kvnode.runtime.clients.validation import InvalidOperation, Op, Validator, rejection
-from kvproto.conditional import Action
+from kvproto.formats.conditional import Action
 
 _FLUSH_S = 0.5
 

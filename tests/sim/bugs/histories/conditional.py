@@ -15,7 +15,7 @@ from kvnode.core.base.batch import Family
 from kvnode.core.messages.events import Instant
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.topology import Durability, Keyspace
-from kvproto.conditional import Action, Condition, ConditionalRequest
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest
 from tests.sim.bugs.planted import history
 from tests.sim.checks import healing
 from tests.sim.checks.history import OK, UNCERTAIN

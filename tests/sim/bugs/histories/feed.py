@@ -15,7 +15,7 @@ from kvnode.core.requests.feed.cursor import decode_cursor
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.membership import RemoveNode, SetNode
 from kvnode.core.ring.topology import Resolve
-from kvproto.conditional import Action, Condition, ConditionalRequest
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest
 from tests.sim.bugs.planted import history
 from tests.sim.checks.history import OK
 from tests.sim.scenarios.clusters import held

@@ -5,10 +5,10 @@ Input: a byte that chooses the end, a byte for the size of the pieces, and the r
 
 from __future__ import annotations
 
-from kvproto import frames
-from kvproto.frames import Kind, ProtocolError, frame
-from kvproto.http2 import Connection
-from kvproto.status import Code, Status
+from kvproto.transport import frames
+from kvproto.transport.frames import Kind, ProtocolError, frame
+from kvproto.transport.http2 import Connection
+from kvproto.transport.status import Code, Status
 from tests.soak.fuzz.inputs import pieces
 
 

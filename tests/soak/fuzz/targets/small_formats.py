@@ -6,9 +6,9 @@ from contextlib import suppress
 
 from kvnode.core import keys
 from kvnode.runtime.access.gate import credentials
-from kvproto import parts, traces
-from kvproto.address import read_address
-from kvproto.status import StreamEnded
+from kvproto.formats import parts, traces
+from kvproto.text.address import read_address
+from kvproto.transport.status import StreamEnded
 
 
 def seeds():

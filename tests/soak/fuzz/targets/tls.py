@@ -12,8 +12,8 @@ from functools import cache
 from pathlib import Path
 
 from kvnode.runtime.access.certificates import Certificates
-from kvproto.tls import TLS
-from kvproto.tls_transport import TlsTransport
+from kvproto.transport.tls import TLS
+from kvproto.transport.tls_transport import TlsTransport
 from tests.soak.fuzz.inputs import MemoryTransport, fields, joined, run_in_loop
 from tests.support.certificates import Authority
 

@@ -16,7 +16,7 @@ from kvnode.cli.access import authority, certs
 from kvnode.cli.access.authority import node
 from kvnode.cli.main import main
 from kvnode.runtime.settings import config
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 from tests.support.certificates import Authority, encrypt
 from tests.support.openssl import OwnAuthority, needs_openssl
 from tests.support.tiers import long_except

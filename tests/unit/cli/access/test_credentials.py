@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.cli.access.credentials import in_environment
 from kvnode.cli.main import main
-from kvproto.tls import usual
+from kvproto.transport.tls import usual
 from tests.support.certificates import Authority
 
 PLAIN = '[[node]]\nid = "n1"\naddress = "127.0.0.1:7001"\n'

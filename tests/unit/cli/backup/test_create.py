@@ -16,7 +16,8 @@ from kvnode.cli.backup.segments import keys_of
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
-from kvproto import parts, uploads
+from kvnode.runtime import uploads
+from kvproto.formats import parts
 
 CARTS = kvclient.KeyspaceSettings(name="carts", n=3, r=2, w=2)
 

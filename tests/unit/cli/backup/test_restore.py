@@ -21,9 +21,10 @@ from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions import saved
 from kvnode.core.versions.saved import SavedVersion
-from kvproto import parts, uploads
-from kvproto.expiry import NEVER
-from kvproto.status import Code, Status, StreamEnded
+from kvnode.runtime import uploads
+from kvproto.formats import parts
+from kvproto.formats.expiry import NEVER
+from kvproto.transport.status import Code, Status, StreamEnded
 from tests.support.fakes.closing import NEVER_CLOSED
 from tests.unit.cli.backup.builders import space
 

@@ -10,6 +10,7 @@ from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import ForeignData
 from kvnode.cli.backup.segments import count_keys
 from kvnode.cli.backup.typed_keys import without_deleted_members
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.versions import saved
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.header import Header
@@ -17,7 +18,6 @@ from kvnode.redis.state.list_entries import Claim, Destination
 from kvnode.redis.typed.sweeps import check, sweep
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvnode.runtime.clock import wall_ms
-from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.unit.cli.backup.builders import Store, backup_after, restore
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.typed.builders import run_job, stored_members

@@ -8,7 +8,7 @@ from kvnode.browser.listings import conflict_row
 from kvnode.cli.data.resolution import VOTES_NOTE
 from kvnode.core.replica.sibling_limit import CROWDED_OUT
 from kvproto import kv_pb2
-from kvproto.mergeable import mergeable_id
+from kvproto.formats.mergeable import mergeable_id
 from tests.support.fakes.admin_service import FakeNode
 from tests.support.processes.nodes import free_base
 from tests.unit.cli.builders import STAMP, OnTerminal, Run, topology

@@ -11,8 +11,9 @@ from kvnode.cli import admin_rpc
 from kvnode.cli.cluster import target
 from kvnode.cli.data import counters
 from kvnode.cli.errors import CommandError
-from kvproto import kv_pb2, stream
-from kvproto.status import Code, StreamEnded, Unanswered
+from kvproto import kv_pb2
+from kvproto.transport import stream
+from kvproto.transport.status import Code, StreamEnded, Unanswered
 
 WANTED = Namespace(
     keyspace="default",

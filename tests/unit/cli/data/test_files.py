@@ -14,7 +14,7 @@ from kvnode.cli.data import files
 from kvnode.cli.data.files import GIVE_UP_AFTER, FileProcessor, Loader, Tally, Verifier
 from kvnode.cli.data.walk import walk
 from kvnode.cli.progress import Lines
-from kvproto import parts
+from kvproto.formats import parts
 from tests.support.fakes.async_keyspace import Memory
 
 BIG = parts.PART_BYTES * 2 + 100

@@ -9,6 +9,7 @@ import pytest
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.base.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
@@ -18,7 +19,6 @@ from kvnode.runtime.peers.topology_installer import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
-from kvproto.typed_keys import KeyType
 from tests.unit.cli.builders import Run
 from tests.unit.core.builders import cart, generations_of_carts
 from tests.unit.core.builders import record as core_record

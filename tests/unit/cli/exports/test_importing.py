@@ -21,7 +21,7 @@ from kvnode.cli.exports.importing import Importer, ImportTally, rows_of, with_tt
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.progress import Lines
-from kvproto import parts
+from kvproto.formats import parts
 from tests.support.fakes.async_keyspace import Memory
 
 

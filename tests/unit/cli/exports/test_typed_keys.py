@@ -14,9 +14,9 @@ from kvnode.cli.exports.importing import Importer, ImportTally, rows_of
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.progress import Lines
+from kvnode.core.typed_keys import KeyType
 from kvnode.redis.procedures.steps import sleep
 from kvnode.runtime.clients.requests import ScanRequest
-from kvproto.typed_keys import KeyType
 from tests.support.workloads import typed_data
 from tests.unit.cli.exports.reading import read, read_with_notes
 from tests.unit.redis.builders import on_a_node

@@ -12,7 +12,7 @@ import kvclient
 from kvclient._calls import scan_pages
 from kvclient._transport import topology_change
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded, Unanswered
+from kvproto.transport.status import Code, StreamEnded, Unanswered
 from tests.support.fakes.closing import NEVER_CLOSED
 from tests.support.fakes.cluster import Break, FakeCluster, Hold, Refuse
 

@@ -10,7 +10,7 @@ from kvclient._admin import confirmations
 from kvclient._routing.router import Member
 from kvclient._transport.topology_change import MadeChange
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 APPLIED, BEHIND = pb.Status(node="n2", epoch=7), pb.Status(node="n2", epoch=6)
 DEAD, REJECTED = StreamEnded(Code.UNAVAILABLE, ""), StreamEnded(Code.UNAUTHENTICATED, "")

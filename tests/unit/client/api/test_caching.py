@@ -15,7 +15,7 @@ from kvclient._api import cache_miss, caching, lease
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient.bounds import KEY_BYTES
 from kvnode.core.ring.rights import Right, Role, User
-from kvproto.reserved import LOCK_WRITE_MARK
+from kvproto.formats.reserved import LOCK_WRITE_MARK
 from tests.support.fakes.registers import LOSE_RESPONSE, REFUSE, START_MS, Registers
 
 

@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 from tests.support.fakes.cluster import (
     Break,
     FakeCluster,

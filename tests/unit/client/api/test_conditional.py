@@ -10,10 +10,10 @@ import pytest
 
 import kvclient
 from kvclient import ConditionFailed, InvalidRequest, Uncertain
-from kvproto.conditional import NUMBER_MAX, decode_request, encode_request
-from kvproto.expiry import NEVER
-from kvproto.parts import MARK, whole
-from kvproto.reserved import MANIFEST_MARK
+from kvproto.formats.conditional import NUMBER_MAX, decode_request, encode_request
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.parts import MARK, whole
+from kvproto.formats.reserved import MANIFEST_MARK
 from tests.support.fakes.registers import (
     FORGET,
     LOSE_REQUEST,

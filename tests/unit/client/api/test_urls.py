@@ -10,7 +10,7 @@ import kvclient
 from kvclient._calls.client_settings import parse_seeds
 from kvclient._transport.credentials import make_tls
 from kvclient.testing import Cluster
-from kvproto.tls import basic
+from kvproto.transport.tls import basic
 from tests.support.certificates import Authority
 
 

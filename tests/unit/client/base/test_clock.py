@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvclient._base.clock import HybridClock, middle_of
 from kvclient.bounds import BOUNDS
-from kvproto.timestamps import ms_of_hlc
+from kvproto.formats.timestamps import ms_of_hlc
 from tests.support.headers import hlc_of_ms
 
 WALL_MS = 1_800_000_000_000

@@ -12,7 +12,7 @@ from kvclient._base import tracing
 from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvproto import kv_pb2
-from kvproto.traces import Trace, extract
+from kvproto.formats.traces import Trace, extract
 
 
 def within_span(*, trace_id: int = 1, flags: int = 1, state: str = ""):

@@ -7,7 +7,7 @@ import pytest
 
 from kvclient import ExpiresAt, InvalidRequest
 from kvclient._api.counters import Counters
-from kvproto.expiry import NEVER
+from kvproto.formats.expiry import NEVER
 
 LATER_MS = 4_102_444_800_123
 

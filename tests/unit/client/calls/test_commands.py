@@ -12,7 +12,7 @@ from kvclient._calls.commands import Pipeline, request_of
 from kvclient._routing.operation import ConnectionState
 from kvnode.redis.execution.table import COMMANDS, Role
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded, Unanswered
+from kvproto.transport.status import Code, StreamEnded, Unanswered
 
 LOST = Unanswered(Code.UNAVAILABLE, "the connection was lost")
 DOWN = StreamEnded(Code.UNAVAILABLE, "cannot connect")

@@ -8,7 +8,7 @@ import pytest
 
 from kvclient._calls.entry_position import EntryPosition
 from kvproto import kv_pb2 as pb
-from kvproto.token import token
+from kvproto.formats.token import token
 
 NAMES = sorted((b"room%d" % n for n in range(6)), key=lambda name: token("default", name))
 ENTRIES = [(name, b"%d" % n) for at, name in enumerate(NAMES) for n in range(1 + 4 * (at % 2))]

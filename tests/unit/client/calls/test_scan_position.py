@@ -12,7 +12,7 @@ import pytest
 import kvclient
 from kvclient._calls.scan_position import ScanPosition
 from kvproto import kv_pb2 as pb
-from kvproto.token import token
+from kvproto.formats.token import token
 from tests.support.fakes.cluster import FakeCluster
 
 NAMES = [b"%03d" % number for number in range(10)]

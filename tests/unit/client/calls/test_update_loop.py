@@ -21,8 +21,8 @@ from kvclient.errors import (
     with_reason,
 )
 from kvproto import kv_pb2 as pb
-from kvproto.mergeable import mergeable_id
-from kvproto.reasons import Reason
+from kvproto.formats.mergeable import mergeable_id
+from kvproto.formats.reasons import Reason
 
 
 class Key:

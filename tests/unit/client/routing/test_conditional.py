@@ -8,7 +8,7 @@ from kvclient import Session, Unavailable, Uncertain
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.retry import Code, Refusal
 from kvclient._sessions.session import pairs_of
-from kvproto.conditional import (
+from kvproto.formats.conditional import (
     Action,
     Condition,
     ConditionalRequest,
@@ -17,7 +17,7 @@ from kvproto.conditional import (
     decode_request,
     encode_result,
 )
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.support.fakes.cluster import EPOCH_HLC, Bench, context_of
 
 PUT = ConditionalRequest(Action.PUT, Condition.ABSENT, b"v")

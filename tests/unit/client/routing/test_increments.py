@@ -8,7 +8,7 @@ from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient.errors import Unavailable, Uncertain
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.support.fakes.cluster import Bench
 
 

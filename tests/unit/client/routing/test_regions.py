@@ -11,7 +11,7 @@ from kvclient._routing.retry import Code, Refusal
 from kvclient._routing.router import KeyspaceSettings, Member, Region, Topology
 from kvclient.bounds import BOUNDS
 from kvclient.errors import Unavailable, Uncertain
-from kvproto.conditional import Action, ConditionalRequest
+from kvproto.formats.conditional import Action, ConditionalRequest
 from tests.support.fakes.cluster import Bench
 
 SETTINGS = KeyspaceSettings("default", 6, 4, 4, consistency="local")

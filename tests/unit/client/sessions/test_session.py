@@ -13,7 +13,7 @@ from kvclient._base.key_names import Entry
 from kvclient._sessions.session import Session, pack_pairs, pairs_of
 from kvclient.bounds import Bounds
 from kvclient.errors import InvalidRequest
-from kvproto.token import partition_of, token
+from kvproto.formats.token import partition_of, token
 from tests.support.fakes.cluster import context_of
 
 CLUSTER = b"c" * 16

@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvclient._transport import codec
 from kvproto import kv_pb2 as pb
-from kvproto.stream import ClientEnd
+from kvproto.transport.stream import ClientEnd
 from tests.support.fakes.cluster import FakeCluster, FakeNode, Hold, Row
 
 LARGE = bytes(100_000)

@@ -9,8 +9,8 @@ from kvclient._transport.call_methods import COMMANDS, FEEDS, SCANS
 from kvclient._transport.call_streams import CallStreams
 from kvclient.errors import InvalidRequest, Overloaded, UnknownKeyspace
 from kvproto import kv_pb2 as pb
-from kvproto.messages import MESSAGE_BYTES_MAX
-from kvproto.status import Code, StreamEnded, Unanswered
+from kvproto.transport.messages import MESSAGE_BYTES_MAX
+from kvproto.transport.status import Code, StreamEnded, Unanswered
 
 
 class FakeConnection:

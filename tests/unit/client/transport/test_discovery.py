@@ -7,7 +7,7 @@ import pytest
 
 from kvclient._transport import discovery
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 
 def topology(epoch):

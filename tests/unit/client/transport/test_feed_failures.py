@@ -8,7 +8,7 @@ import pytest
 from kvclient._calls import feed_pages
 from kvclient.errors import Unavailable
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 from tests.support.fakes.closing import NEVER_CLOSED
 
 

@@ -15,9 +15,9 @@ from kvclient._transport.node_stream import PIPELINE, NodeStream
 from kvclient.bounds import BOUNDS
 from kvclient.results import Metrics
 from kvproto import kv_pb2
-from kvproto.frames import Kind, frame
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import ClientEnd
+from kvproto.transport.frames import Kind, frame
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import ClientEnd
 
 
 async def run_callbacks() -> None:

@@ -21,7 +21,7 @@ from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.writes.increment import Increment
-from kvproto.counter_writers import first_writer_id
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.c_writes import needs_c
 from tests.support.core.cluster import Cluster
 from tests.unit.core.builders import NOW, WALL_MS, at, record, replica_write, topology, version

@@ -16,9 +16,9 @@ from kvnode.core.replica.conflict_log import (
     end_before,
     entry_of,
 )
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.dvvset import Record, check
 from kvnode.core.versions.record import encode
-from kvproto.typed_keys import MEMBER_MARK
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, stamp, tombstone, version
 
 LOST = version("a1", b"lost", ms=1, expires_ms=WALL_MS + 9)

@@ -15,7 +15,7 @@ from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced, iden
 from kvnode.core.versions.dvvset import Context, Record, covers
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import decode
-from kvproto.mergeable import mergeable_id
+from kvproto.formats.mergeable import mergeable_id
 from tests.support.core.replica import ReplicaRig
 from tests.unit.core.builders import (
     KEY,

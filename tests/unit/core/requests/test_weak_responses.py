@@ -18,7 +18,7 @@ from kvnode.core.tasks.failures import JobName
 from kvnode.core.tasks.request_tags import job_of_request
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
-from kvproto.counter_writers import LIFE_MS, first_writer_id
+from kvproto.policy.counter_writers import LIFE_MS, first_writer_id
 from tests.support.core.cluster import SESSION, Cluster
 from tests.unit.core.builders import KEY, SECOND_US
 

@@ -12,8 +12,8 @@ from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
-from kvproto.counter_writers import first_writer_id
-from kvproto.fills import fill_id
+from kvproto.formats.fills import fill_id
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.conditional import conditional_cluster
 from tests.unit.core.builders import DEFAULT, KEY
 

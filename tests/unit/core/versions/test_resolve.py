@@ -21,7 +21,7 @@ from kvnode.core.versions.resolve import (
     is_open,
     settle,
 )
-from kvproto.timestamps import CONCURRENCY_WINDOW_MS
+from kvproto.formats.timestamps import CONCURRENCY_WINDOW_MS
 from tests.unit.core.builders import WALL_MS, dot, names, record, tombstone, version
 
 OWNERS = (1, 2, 3)

@@ -10,7 +10,7 @@ from kvnode.core.keys import encode_key
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.resolve import decide
 from kvnode.core.versions.saved import DamagedSave, SavedVersion, packed, saved, saved_versions
-from kvproto.mergeable import mergeable_id
+from kvproto.formats.mergeable import mergeable_id
 from tests.unit.core.builders import DEFAULT, NEWEST, SIBLINGS, record, tombstone, version
 
 versions = st.builds(

@@ -9,13 +9,13 @@ import pytest
 
 from kvnode.core.constants import COUNTER_WRITERS_KEPT
 from kvnode.core.keys import encode_key, is_member
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.versions.dvvset import EMPTY, Dot
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.crdt import with_state
 from kvnode.core.writes.operation import Site
-from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.core.c_writes import c_accept, c_increment, needs_c
 from tests.support.core.increments import WRITER, increment
 from tests.unit.core.builders import KEY, WALL_MS

@@ -4,13 +4,13 @@ import pytest
 
 from kvnode.core.keys import members_of
 from kvnode.core.messages.events import ErrorCode, Outcome, PeerClock, PutResult
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
-from kvproto.typed_keys import KeyType
 from tests.support.core.cluster import WALL_MS, Cluster
 from tests.unit.core.builders import KEY
 

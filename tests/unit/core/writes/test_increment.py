@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.keys import encode_key
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.dvvset import EMPTY, Dot
 from kvnode.core.versions.types.counter import (
     COUNTER,
@@ -15,8 +16,7 @@ from kvnode.core.versions.types.counter import (
 )
 from kvnode.core.writes.counters import restart_id
 from kvnode.core.writes.operation import Change, InvalidWrite, RemoteRecord
-from kvproto.counter_writers import first_writer_id
-from kvproto.typed_keys import MEMBER_MARK
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.increments import ALONE, WRITER, CounterReplica, increment, read
 from tests.unit.core.builders import KEY, WALL_MS, names, put, record, tombstone
 

@@ -14,7 +14,7 @@ from kvnode.core.versions.types.table import is_absence, visible
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Change, RemoteRecord, Site
 from kvnode.core.writes.touch import NO_SUCH_KEY, Touch
-from kvproto.counter_writers import first_writer_id
+from kvproto.policy.counter_writers import first_writer_id
 from tests.unit.core.builders import (
     KEY,
     NOW,

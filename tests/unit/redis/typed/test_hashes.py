@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
+from kvnode.core.typed_keys import TYPED_MARK, KeyType
 from kvnode.redis.commands.hashes import KEY_AND_FIELD_BYTES_MAX, field_name, restart_field
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.sweeps import sweep
-from kvproto.parts import MANIFEST_MARK
-from kvproto.typed_keys import TYPED_MARK, KeyType
+from kvproto.formats.parts import MANIFEST_MARK
 from tests.unit.redis.typed.builders import run_job, stored_members
 
 

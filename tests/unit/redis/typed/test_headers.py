@@ -3,14 +3,14 @@
 import pytest
 
 from kvnode.core.messages.events import ErrorCode
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.writes.put import Put
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey, member_id
 from kvnode.redis.typed.sweeps import check, sweep
 from kvnode.runtime.clients.requests import Read, Write
-from kvproto.reasons import Reason
-from kvproto.typed_keys import MEMBER_MARK, KeyType
+from kvproto.formats.reasons import Reason
 from tests.support.clients.resp import Error
 from tests.unit.redis.typed.builders import run_job, stored_header, stored_members
 

@@ -6,10 +6,10 @@ import pytest
 
 from kvnode.core.messages.scans import ScanDetail
 from kvnode.core.requests.scan import slices
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.writes.put import Put
 from kvnode.runtime.clients.lists import encode_page
 from kvnode.runtime.clients.requests import ScanRequest, Write
-from kvproto.typed_keys import MEMBER_MARK
 from tests.unit.redis.builders import on_a_node
 
 ENTRIES = [b"\0", b"\0kvnode.m", b"\0kvnode.m\1", b"\0kvnode.z", b"a"]

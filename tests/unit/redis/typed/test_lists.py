@@ -9,6 +9,7 @@ from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.rights import Right, Role, User
 from kvnode.core.settings import Limits
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.commands import lists
 from kvnode.redis.protocol.replies import CommandError
 from kvnode.redis.state import list_entries, list_memory
@@ -19,7 +20,6 @@ from kvnode.redis.typed.keys import TypedKey
 from kvnode.redis.typed.lists import claims, passes, procedures, takers
 from kvnode.redis.values.headers import member_scan, retire_if_empty
 from kvnode.runtime.clients.requests import ScanRequest, Write
-from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.clients.resp import Error, packed
 from tests.unit.redis.builders import certificate, lose_latches, on_a_node
 from tests.unit.runtime.builders import ALONE, until

@@ -2,6 +2,7 @@
 
 import dataclasses
 
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.redis.procedures.steps import sleep
 from kvnode.redis.state.session import node_session
 from kvnode.redis.typed.keys import TypedKey
@@ -10,7 +11,6 @@ from kvnode.redis.typed.zsets import bounds
 from kvnode.redis.typed.zsets.layout import INDEX, Scored, member_name
 from kvnode.redis.values.headers import member_scan
 from kvnode.runtime.clients.requests import Read, ScanRequest
-from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.unit.redis.builders import on_a_node
 from tests.unit.redis.typed.builders import run_job, stored_header, stored_members
 

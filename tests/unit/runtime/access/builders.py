@@ -15,8 +15,8 @@ from kvnode.runtime.access.interceptor import AuthInterceptor
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
-from kvproto.stream import call_unary
-from kvproto.tls import TLS
+from kvproto.transport.stream import call_unary
+from kvproto.transport.tls import TLS
 from tests.support.certificates import Authority
 from tests.support.processes.nodes import free_base
 

@@ -18,7 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvnode.runtime.access.certificates import Certificates, holder_of
 from kvnode.runtime.settings.toml import ServeError
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 from tests.support.certificates import Authority, encrypt
 from tests.support.openssl import OwnAuthority, mount_secret, needs_openssl
 from tests.support.processes.nodes import until

@@ -14,10 +14,10 @@ from kvnode.core.ring.rights import Right, Role, User
 from kvnode.runtime.access import certificate_checks, unauthenticated
 from kvnode.runtime.access.gate import CallerConnection
 from kvnode.runtime.listener import Listener
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import call_unary, dial
-from kvproto.tls import TLS
-from kvproto.tls_transport import NO_TLS
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import call_unary, dial
+from kvproto.transport.tls import TLS
+from kvproto.transport.tls_transport import NO_TLS
 from tests.support.certificates import Authority
 from tests.support.processes.nodes import free_base
 from tests.unit.runtime.access.builders import PATIENT_S, USERS, House

@@ -16,10 +16,10 @@ from kvnode.runtime import listener, relay
 from kvnode.runtime.access import unauthenticated
 from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX
-from kvproto.frames import END_STREAM, STREAM_ID_MAX, Kind, frame
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import dial
-from kvproto.tls import TLS
+from kvproto.transport.frames import END_STREAM, STREAM_ID_MAX, Kind, frame
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import dial
+from kvproto.transport.tls import TLS
 from tests.support.clients import raw_callers as raw
 from tests.support.clients.raw_callers import MIB, RawCaller, Target, basic
 from tests.unit.runtime import builders

@@ -12,7 +12,7 @@ from argon2.exceptions import VerifyMismatchError
 from kvnode.core.ring.rights import User
 from kvnode.runtime.access import passwords as module
 from kvnode.runtime.access.passwords import WRONG, Passwords
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 
 
 class Desk:

@@ -18,7 +18,7 @@ from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET
-from kvproto.tls import TLS
+from kvproto.transport.tls import TLS
 from tests.support.certificates import Authority
 from tests.support.processes.nodes import free_base
 

@@ -11,7 +11,7 @@ from kvnode.core.ring.membership import AddNode, ReplaceNode
 from kvnode.runtime.admin import joining_nodes
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 from tests.unit.core.builders import topology
 
 HERE = "127.0.0.1:7004"

@@ -13,6 +13,7 @@ from kvnode.core.messages.background import RootsRequest
 from kvnode.core.messages.events import PeerUp
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.paxos_note import PaxosNote, encode_paxos_note, make_ballot
 from kvnode.core.versions.record import encode
@@ -23,8 +24,7 @@ from kvnode.runtime.admin.repairs import RepairCalls
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.storage.port import ReadFailure
 from kvproto import kv_pb2
-from kvproto.counter_writers import first_writer_id
-from kvproto.typed_keys import KeyType
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.host import Host
 from tests.support.fakes.faulty_engine import FaultyEngine
 from tests.support.fakes.grpc_context import Aborted

@@ -17,7 +17,7 @@ from kvnode.core.messages.events import (
 from kvnode.core.settings import Limits
 from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.clients.admission import AdmissionGate
-from kvproto.conditional import Action, ConditionalRequest
+from kvproto.formats.conditional import Action, ConditionalRequest
 from tests.unit.core.builders import NOW, at, get, put
 
 ME = SessionId(1)

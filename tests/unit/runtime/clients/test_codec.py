@@ -25,7 +25,7 @@ from kvnode.runtime.clients.codec import (
     unpack_nodes,
 )
 from kvproto import kv_pb2
-from kvproto.large import LARGE_BYTES
+from kvproto.transport.large import LARGE_BYTES
 from tests.unit.runtime.builders import validator
 
 

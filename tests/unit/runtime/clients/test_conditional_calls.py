@@ -14,7 +14,7 @@ from kvnode.runtime.clients import conditional_calls
 from kvnode.runtime.clients.requests import ConditionalCall, UnresolvedWrite, Write
 from kvnode.runtime.pump import wall_ms
 from kvproto import kv_pb2 as pb
-from kvproto.conditional import (
+from kvproto.formats.conditional import (
     Action,
     Condition,
     ConditionalRequest,

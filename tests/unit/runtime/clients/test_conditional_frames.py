@@ -27,7 +27,7 @@ from kvnode.runtime.peers import inbound, link
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.tracing import Tracing
 from kvproto import kv_pb2, peer_pb2
-from kvproto.conditional import (
+from kvproto.formats.conditional import (
     NUMBER_MIN,
     Action,
     Condition,
@@ -36,9 +36,9 @@ from kvproto.conditional import (
     encode_request,
     encode_result,
 )
-from kvproto.conditional import ConditionalRequest as Request
-from kvproto.parts import Manifest
-from kvproto.traces import pack
+from kvproto.formats.conditional import ConditionalRequest as Request
+from kvproto.formats.parts import Manifest
+from kvproto.formats.traces import pack
 from tests.support.fakes.spans import Spans
 from tests.unit.core.builders import KEY, topology
 from tests.unit.runtime.builders import HERE, propagated, validator

@@ -16,8 +16,8 @@ from kvnode.core.writes.touch import Touch
 from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal
 from kvnode.runtime.clients import executor
 from kvnode.runtime.clients.requests import Caller, Read, ScanRequest, Write, WriteResult
-from kvproto.expiry import NEVER
-from kvproto.reasons import Reason
+from kvproto.formats.expiry import NEVER
+from kvproto.formats.reasons import Reason
 from tests.support.fakes.executor_host import ME, STORED, ScriptedHost
 from tests.support.headers import hlc_of_ms
 from tests.unit.core.builders import WALL_MS

@@ -7,7 +7,7 @@ import pytest
 from kvclient._transport.codec import refusal_of
 from kvnode.core.messages.events import ErrorCode, Failure, Outcome
 from kvnode.runtime.clients.request_codec import decode_failure, encode_failure
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.unit.runtime.clients.builders import JUDGE
 
 

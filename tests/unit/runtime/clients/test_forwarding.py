@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from kvnode.runtime.clients.forwarding import Forwarder, Target
-from kvproto import resolver
+from kvproto.transport import resolver
 from tests.support.processes.nodes import free_base
 
 CONTEXT = Mock(invocation_metadata=tuple, time_remaining=lambda: 10)

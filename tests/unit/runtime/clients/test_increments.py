@@ -14,7 +14,7 @@ from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.clients.increments import IncrementCombiner
 from kvnode.runtime.clients.requests import Caller
 from kvproto import kv_pb2
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.unit.core.builders import WALL_MS, put, topology
 from tests.unit.runtime.builders import Site
 

@@ -9,7 +9,7 @@ import grpc
 from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.clients.list_stream import CONCURRENT_PAGES
 from kvproto import kv_pb2
-from kvproto.traces import inject
+from kvproto.formats.traces import inject
 from tests.support.fakes.spans import Spans
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import HERE, Site, Talk, turns

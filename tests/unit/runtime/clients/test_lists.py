@@ -16,7 +16,7 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.restores import restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
-from kvproto.expiry import NEVER
+from kvproto.formats.expiry import NEVER
 from tests.support.core.list_pages import encode_page, list_of
 from tests.unit.core.builders import WALL_MS, generations_of_carts, record, tombstone, version
 from tests.unit.runtime.builders import ALONE, Site, auto_sync, validator

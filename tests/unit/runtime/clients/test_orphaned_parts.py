@@ -11,11 +11,12 @@ import pytest
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.tasks.failures import JobFailed, JobName
+from kvnode.runtime import uploads
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
 from kvnode.runtime.clients.orphaned_parts import KEEP_MS, OrphanCollector
 from kvnode.storage.port import Position
-from kvproto import parts, uploads
-from kvproto.parts import Card, Manifest, card_of
+from kvproto.formats import parts
+from kvproto.formats.parts import Card, Manifest, card_of
 from tests.unit.core.builders import cart, generations_of_carts, topology
 from tests.unit.runtime.builders import Site, node
 

@@ -14,7 +14,7 @@ from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.part_guard import PartAccess
 from kvnode.runtime.clients.requests import Read, Write
 from kvnode.runtime.clients.validation import InvalidOperation
-from kvproto.parts import Card, Manifest
+from kvproto.formats.parts import Card, Manifest
 from tests.unit.core.builders import regional_topology, topology
 from tests.unit.runtime.builders import validator
 

@@ -19,6 +19,7 @@ from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
+from kvnode.runtime import uploads
 from kvnode.runtime.clients.request_codec import (
     decode_failure,
     decode_gets,
@@ -28,8 +29,9 @@ from kvnode.runtime.clients.request_codec import (
 )
 from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
-from kvproto import kv_pb2, parts, peer_pb2, uploads
-from kvproto.reasons import Reason
+from kvproto import kv_pb2, peer_pb2
+from kvproto.formats import parts
+from kvproto.formats.reasons import Reason
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     KEY,

@@ -28,7 +28,7 @@ from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.transport import StreamTransport
 from kvnode.runtime.pump import now_us, wall_ms
 from kvproto import peer_pb2
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 from tests.support.core.topologies import born_in_regions
 from tests.support.fakes.pump import FakePump
 from tests.support.headers import Header, new_frame

@@ -19,7 +19,7 @@ from kvnode.runtime.peers import link, transport
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import peer_pb2
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 from tests.support.headers import new_frame
 from tests.support.processes.nodes import free_base
 from tests.unit.runtime.builders import run

@@ -23,7 +23,7 @@ from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers import link, transport
 from kvnode.runtime.peers.transport import Dialler
 from kvnode.runtime.pump import now_us, wall_ms
-from kvproto.status import Code, StreamEnded
+from kvproto.transport.status import Code, StreamEnded
 from tests.unit.runtime.builders import turns
 from tests.unit.runtime.peers.builders import PEER_INCARNATION
 from tests.unit.runtime.peers.link_rig import Rig, read, write

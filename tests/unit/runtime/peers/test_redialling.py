@@ -9,8 +9,8 @@ import pytest
 
 from kvnode.core.settings import Limits
 from kvnode.runtime.peers import link, transport
-from kvproto.status import Code, StreamEnded
-from kvproto.stream import ServerEnd
+from kvproto.transport.status import Code, StreamEnded
+from kvproto.transport.stream import ServerEnd
 
 
 class Unreachable:

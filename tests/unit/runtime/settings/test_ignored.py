@@ -11,7 +11,7 @@ from kvnode.cli.commands import COMMANDS
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.ignored import ignored_settings
 from kvnode.runtime.settings.keys import KEYSPACE
-from kvproto.change_syntax import read_changes
+from kvproto.text.change_syntax import read_changes
 
 PLAIN = "".join(f'[[node]]\nid = "n{n}"\naddress = "h{n}:1"\n' for n in (1, 2, 3))
 REGIONS = "[region.eu]\nreplicas = 2\n[region.us]\n" + "".join(

@@ -22,7 +22,7 @@ from kvnode.core.tasks.failures import JobName
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.paxos_note import NO_BALLOT, ballot_of, make_ballot
 from kvnode.core.writes.put import Delete, Put
-from kvproto.conditional import Action, Condition, Verdict
+from kvproto.formats.conditional import Action, Condition, Verdict
 from tests.support.core.cluster import nothing
 from tests.support.core.conditional import (
     PARTITION,

@@ -24,7 +24,7 @@ from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import encode
-from kvproto.mergeable import mergeable_id
+from kvproto.formats.mergeable import mergeable_id
 from tests.support.core.conflicts import merge_into
 from tests.support.core.host import Host
 from tests.unit.core.builders import (

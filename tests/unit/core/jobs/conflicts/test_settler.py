@@ -23,7 +23,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.merge import sync
-from kvproto.mergeable import mergeable_id
+from kvproto.formats.mergeable import mergeable_id
 from tests.support.core.cluster import Cluster, Envelope
 from tests.support.core.conflicts import merge_into
 from tests.unit.core.builders import KEY, SECOND_US, dot, record, tombstone, topology, version

@@ -8,6 +8,7 @@ from kvnode.core.messages.events import PutResult
 from kvnode.core.replica.dead_members import header_of
 from kvnode.core.ring.topology import Evict
 from kvnode.core.tasks.failures import JobName
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header
@@ -16,9 +17,8 @@ from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
-from kvproto.counter_writers import first_writer_id
-from kvproto.parts import Card, Manifest
-from kvproto.typed_keys import MEMBER_MARK, KeyType
+from kvproto.formats.parts import Card, Manifest
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.conditional import conditional_cluster
 from tests.unit.core.builders import DEFAULT
 

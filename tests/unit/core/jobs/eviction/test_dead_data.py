@@ -15,7 +15,7 @@ from kvnode.core.ring.topology import Evict
 from kvnode.core.versions.types.table import is_absence
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
-from kvproto.parts import Manifest
+from kvproto.formats.parts import Manifest
 from tests.unit.core.jobs.eviction.caches import (
     KEY,
     VALUE,

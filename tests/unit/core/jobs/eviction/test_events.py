@@ -4,7 +4,7 @@ import pytest
 
 from kvnode.core.messages.events import ReplicaWrite
 from kvnode.core.writes.put import Put
-from kvproto.conditional import Action, Condition
+from kvproto.formats.conditional import Action, Condition
 from tests.support.core.conditional import call
 from tests.unit.core.jobs.eviction.caches import (
     KEY,

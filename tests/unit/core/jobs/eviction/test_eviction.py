@@ -17,15 +17,15 @@ from kvnode.core.messages.scans import KeyRange, ScanDetail
 from kvnode.core.ring.quorums import Scope
 from kvnode.core.ring.topology import Evict
 from kvnode.core.tasks.failures import JobName
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header
 from kvnode.core.versions.types.table import is_absence
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Put
-from kvproto.conditional import Action, Condition
-from kvproto.reserved import LEASE_KEY_MARK, LOCK_WRITE_MARK
-from kvproto.typed_keys import MEMBER_MARK, KeyType
+from kvproto.formats.conditional import Action, Condition
+from kvproto.formats.reserved import LEASE_KEY_MARK, LOCK_WRITE_MARK
 from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import attempt, call
 from tests.support.core.scans import scan_all

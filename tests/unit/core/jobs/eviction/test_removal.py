@@ -5,9 +5,9 @@ import pytest
 from kvnode.core.jobs.eviction.removal import PARTS_DELAY_US
 from kvnode.core.messages.background import EvictKeys, Victim
 from kvnode.core.messages.events import ReplicaWrite
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.writes.put import Delete, Put
-from kvproto.conditional import Action, Condition
-from kvproto.typed_keys import MEMBER_MARK
+from kvproto.formats.conditional import Action, Condition
 from tests.support.core.cluster import nothing
 from tests.support.core.conditional import call
 from tests.unit.core.builders import SECOND_US

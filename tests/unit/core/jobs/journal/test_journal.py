@@ -19,11 +19,11 @@ from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.ring.topology import Durability
 from kvnode.core.settings import Limits
 from kvnode.core.tasks.failures import JobName
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
 from kvnode.core.writes.touch import Touch
-from kvproto.reserved import HIDDEN_KEY_MARK
-from kvproto.typed_keys import MEMBER_MARK
+from kvproto.formats.reserved import HIDDEN_KEY_MARK
 from tests.support.core.cluster import SESSION, Cluster
 from tests.unit.core import builders
 

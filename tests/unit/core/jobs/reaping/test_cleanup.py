@@ -12,7 +12,7 @@ from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.types.counter import COUNTER, CounterState
-from kvproto import counter_writers
+from kvproto.policy import counter_writers
 from tests.sim.world.client import Client
 from tests.sim.world.cluster import Cluster
 from tests.sim.world.keys import storage_key

@@ -15,8 +15,8 @@ from kvnode.core.tasks.failures import JobName
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete
-from kvproto.conditional import Action, Condition
-from kvproto.counter_writers import first_writer_id
+from kvproto.formats.conditional import Action, Condition
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import call
 from tests.unit.core.builders import DEFAULT, KEY, SECOND_US, topology

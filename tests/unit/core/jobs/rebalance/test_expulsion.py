@@ -13,7 +13,7 @@ from kvnode.core.ring.features import FeatureLevel
 from kvnode.core.ring.membership import Expel
 from kvnode.core.ring.topology import Evict, Region, Topology
 from kvnode.core.writes.put import Delete
-from kvproto.conditional import Action
+from kvproto.formats.conditional import Action
 from tests.support.core.cluster import Cluster
 from tests.support.core.conditional import call
 from tests.support.core.host import LIMITS

@@ -10,9 +10,9 @@ from kvnode.core.jobs.summaries.summary import Question
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
-from kvproto.typed_keys import MEMBER_MARK
 from tests.support.core.replica_tasks import ReplicaTaskRig
 from tests.unit.core.builders import NOW, WALL_MS, record, stamp, topology, version
 

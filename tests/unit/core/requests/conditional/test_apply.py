@@ -13,8 +13,8 @@ from kvnode.core.versions.receipts import (
     encode_receipt,
     find_receipt,
 )
-from kvproto.conditional import NUMBER_MAX, Action, Condition, ConditionalRequest, Verdict
-from kvproto.expiry import NEVER
+from kvproto.formats.conditional import NUMBER_MAX, Action, Condition, ConditionalRequest, Verdict
+from kvproto.formats.expiry import NEVER
 from tests.unit.core.builders import WALL_MS, stamp
 
 READ, PUT, DELETE, ADD = Action

@@ -12,7 +12,7 @@ from kvnode.core.messages.events import ReplicaWrite, TopologyChanged, WriteKind
 from kvnode.core.replica.fences import FENCES, Fences
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.tasks.failures import JobName
-from kvproto.conditional import Action, Condition, Verdict
+from kvproto.formats.conditional import Action, Condition, Verdict
 from tests.support.core.cluster import nothing
 from tests.support.core.conditional import (
     PARTITION,

@@ -27,8 +27,8 @@ from kvnode.core.versions.paxos_note import ballot_of
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
-from kvproto.conditional import Action, Condition, Verdict
-from kvproto.reserved import MANIFEST_MARK
+from kvproto.formats.conditional import Action, Condition, Verdict
+from kvproto.formats.reserved import MANIFEST_MARK
 from tests.support.core.cluster import nothing
 from tests.support.core.conditional import (
     PARTITION,

@@ -9,7 +9,7 @@ from kvnode.core.requests.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.versions.paxos_note import ballot_of
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Put
-from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.formats.conditional import Action, Condition, ConditionalRequest, Verdict
 from tests.support.core.cluster import Envelope
 from tests.support.core.conditional import (
     PARTITION,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.ring.features import FeatureLevel
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header
@@ -13,8 +14,7 @@ from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
-from kvproto.conditional import Action, Condition, Verdict
-from kvproto.typed_keys import KeyType
+from kvproto.formats.conditional import Action, Condition, Verdict
 from tests.support.core.conditional import attempt, call, complete, conditional_cluster, stats
 
 pytestmark = pytest.mark.slow

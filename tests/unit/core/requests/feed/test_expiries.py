@@ -3,15 +3,15 @@
 import pytest
 
 from kvnode.core.requests.feed.expiries import ExpiryTally
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
-from kvproto.conditional import Action, Condition
-from kvproto.counter_writers import first_writer_id
-from kvproto.typed_keys import KeyType
+from kvproto.formats.conditional import Action, Condition
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.conditional import call
 from tests.support.core.feed import Consumer, feed_cluster
 from tests.unit.core.builders import KEY

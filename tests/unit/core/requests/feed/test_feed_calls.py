@@ -13,13 +13,13 @@ from kvnode.core.requests.feed.key_reads import FIRST_READS, READS_MAX
 from kvnode.core.requests.feed.page import RECENT_MAX
 from kvnode.core.ring.changes import AlterKeyspace, FlushKeyspaces, changed
 from kvnode.core.ring.topology import JournalEnd
+from kvnode.core.typed_keys import MEMBER_MARK, KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
-from kvproto.reserved import HIDDEN_KEY_MARK
-from kvproto.typed_keys import MEMBER_MARK, KeyType
+from kvproto.formats.reserved import HIDDEN_KEY_MARK
 from tests.support.core.cluster import SESSION
 from tests.support.core.feed import Consumer, feed_cluster, key, values
 from tests.unit.core.builders import KEY

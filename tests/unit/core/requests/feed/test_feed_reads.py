@@ -10,13 +10,13 @@ from kvnode.core.messages.feed import ChangeKind
 from kvnode.core.requests.feed.page import DECIDED_MAX
 from kvnode.core.ring.topology import Resolve, Transfer, TransferStage
 from kvnode.core.tasks.failures import JobName
+from kvnode.core.typed_keys import KeyType
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Delete, Put
-from kvproto.conditional import Action, Condition, Verdict
-from kvproto.typed_keys import KeyType
+from kvproto.formats.conditional import Action, Condition, Verdict
 from tests.support.core.cluster import Cluster, nothing
 from tests.support.core.conditional import PARTITION, attempt, call, purge, result_of
 from tests.support.core.feed import Consumer, feed_cluster, key, values

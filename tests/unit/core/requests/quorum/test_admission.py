@@ -9,8 +9,8 @@ import pytest
 
 from kvnode.core.messages.events import ClientOps, ErrorCode, Instant, Outcome, SessionId
 from kvnode.core.requests.quorum.admission import QUANTUM, Admission, AdmissionDecision
-from kvproto import concurrency
-from kvproto.concurrency import INITIAL_LIMIT, ConcurrencyLimit
+from kvproto.policy import concurrency
+from kvproto.policy.concurrency import INITIAL_LIMIT, ConcurrencyLimit
 from tests.unit.core.builders import NOW, SECOND_US, at, get, put
 
 MS = 1_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvnode.core.messages.events import PeerDown, PutResult
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Put
-from kvproto.counter_writers import CounterWriter
+from kvproto.policy.counter_writers import CounterWriter
 from tests.support.core.cluster import Cluster
 
 

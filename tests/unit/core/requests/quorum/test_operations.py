@@ -25,7 +25,7 @@ from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.topology import ReplicationSettings, TransferStage
 from kvnode.core.ring.types import VACANT
 from kvnode.core.versions.hlc import HybridClock
-from kvproto.replica_answers import UNREACHED
+from kvproto.formats.replica_answers import UNREACHED
 from tests.unit.core.builders import (
     KEY,
     NOW,

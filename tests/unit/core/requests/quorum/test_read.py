@@ -32,7 +32,7 @@ from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
 from kvnode.core.versions.resolve import Confidence, Decision
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.unit.core.builders import (
     KEY,
     NEWEST,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kvnode.core.messages.events import NodeNumber
 from kvnode.core.requests.quorum.read import ReadOp
 from kvnode.core.requests.quorum.replies import ReadReplies
-from kvproto.replica_answers import UNREACHED
+from kvproto.formats.replica_answers import UNREACHED
 from tests.unit.core.builders import KEY, get
 
 

@@ -13,7 +13,7 @@ from kvnode.core.messages.events import NodeNumber, ReplicaReadReply, Status
 from kvnode.core.requests.quorum.replies import ReadReplies
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode, metadata_of
-from kvproto.replica_answers import KEEPS_NOTHING
+from kvproto.formats.replica_answers import KEEPS_NOTHING
 from tests.unit.core.builders import KEY, context, names, record, version
 
 OWNERS = (1, 2, 3)

@@ -10,7 +10,7 @@ from kvnode.core.ring.topology import Evict
 from kvnode.core.tasks.failures import JobName
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete
-from kvproto.conditional import Action, Condition, Verdict
+from kvproto.formats.conditional import Action, Condition, Verdict
 from tests.support.core.conditional import call, conditional_cluster
 from tests.unit.core.builders import DEFAULT, KEY, PERIODIC
 

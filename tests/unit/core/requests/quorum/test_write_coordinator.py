@@ -26,8 +26,8 @@ from kvnode.core.messages.events import (
 from kvnode.core.replica.hints import decode_hint, hint_key
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.versions.record import Encoded, decode, encode
-from kvproto.mergeable import mergeable_id
-from kvproto.reasons import Reason
+from kvproto.formats.mergeable import mergeable_id
+from kvproto.formats.reasons import Reason
 from tests.support.core.coordinator import ME, CoordinatorRig, ring
 from tests.unit.core.builders import (
     SECOND_US,

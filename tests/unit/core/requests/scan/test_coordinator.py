@@ -28,11 +28,11 @@ from kvnode.core.messages.scans import (
 from kvnode.core.requests.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.requests.scan import coordinator
 from kvnode.core.ring.changes import DropKeyspace, changed
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.saved import saved, saved_versions
-from kvproto.mergeable import mergeable_id
-from kvproto.stragglers import CONCLUSIVE
-from kvproto.typed_keys import MEMBER_MARK
+from kvproto.formats.mergeable import mergeable_id
+from kvproto.policy.stragglers import CONCLUSIVE
 from tests.support.core.cluster import Cluster
 from tests.support.core.scans import request_page, scan_all, scan_cluster, scan_page, store
 from tests.unit.core.builders import (

@@ -15,7 +15,7 @@ from kvnode.core.requests.key_ranges import entries_of, keys_of
 from kvnode.core.requests.scan.merging import digest_of
 from kvnode.core.requests.scan.slices import slice_of
 from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, encode
-from kvproto import parts
+from kvproto.formats import parts
 from tests.support.core.scans import scan_all, scan_cluster, store
 from tests.support.fakes.spaces import Spaces
 from tests.unit.core.builders import DEFAULT, record, tombstone, version

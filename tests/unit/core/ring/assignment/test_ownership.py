@@ -9,7 +9,7 @@ from fractions import Fraction
 import pytest
 
 from kvnode.core.ring.assignment.ownership import Owners, assign, shares
-from kvproto.token import token
+from kvproto.formats.token import token
 
 
 @dataclass(frozen=True)

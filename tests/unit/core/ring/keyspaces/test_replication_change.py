@@ -22,7 +22,7 @@ from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology, TransferStage
-from kvproto.reasons import Reason
+from kvproto.formats.reasons import Reason
 from tests.support.core.topologies import born
 
 pytestmark = pytest.mark.slow

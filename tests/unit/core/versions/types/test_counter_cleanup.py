@@ -20,7 +20,7 @@ from kvnode.core.versions.types.counter import (
 )
 from kvnode.core.versions.types.counter_cleanup import cleaned, cleanup_due
 from kvnode.core.versions.types.table import type_of, without_replaced_tombstones
-from kvproto.counter_writers import first_writer_id
+from kvproto.policy.counter_writers import first_writer_id
 from tests.support.core.increments import ALONE, CounterReplica, increment, read
 from tests.unit.core.builders import WALL_MS, context, record, version
 

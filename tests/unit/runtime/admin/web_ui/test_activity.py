@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.keys import StorageKey, encode_key
+from kvnode.core.typed_keys import MEMBER_MARK
 from kvnode.runtime.admin.web_ui.activity import ActivitySampler
 from kvnode.runtime.admin.web_ui.timeline import chart
 from kvnode.runtime.clients.hot_keys import STRIDE, HotKeys
 from kvnode.runtime.clients.latencies import Latencies
+from kvnode.runtime.uploads import manifest_of
 from kvproto import kv_pb2
-from kvproto.parts import digest
-from kvproto.typed_keys import MEMBER_MARK
-from kvproto.uploads import manifest_of
+from kvproto.formats.parts import digest
 from tests.unit.core.builders import get
 
 

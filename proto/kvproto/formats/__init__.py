@@ -1,0 +1,1 @@
+"""The encodings and reserved bytes on which nodes and clients must agree."""

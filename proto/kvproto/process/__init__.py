@@ -1,0 +1,1 @@
+"""Threads, clocks and signals that work whatever the hosting process has patched."""

@@ -1,0 +1,1 @@
+"""Parses the text that users write, and formats the text that they read."""
