@@ -31,7 +31,6 @@ from kvproto.formats.replica_answers import UNREACHED
 
 _REFRESH_S = 2.0
 """The longest time, in seconds, that `RawKeyspace.settings` waits for an unresponsive node."""
-_new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 
 
 class SavedRecord(NamedTuple):
@@ -129,7 +128,7 @@ class RawKeyspace:
                 # Let the requests for later pages leave before the caller occupies the loop.
                 await asyncio.sleep(0)
                 rows = page.entries
-                yield [_new(SavedRecord, (row.collection, row.key, row.value)) for row in rows]
+                yield [SavedRecord(row.collection, row.key, row.value) for row in rows]
                 if not page.next:
                     return
                 request.cursor = page.next

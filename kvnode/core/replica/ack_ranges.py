@@ -22,7 +22,6 @@ from kvnode.core.versions.record import Encoded
 
 _DONE = Status.DONE  # Looked up once, because access to enum members is slow.
 _NOTHING = Encoded(b"")
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 def apply_ordinary_puts(
@@ -48,5 +47,5 @@ def apply_ordinary_puts(
         else:
             ranges.append([write.id, write.id, replica.is_dirty(write.key), is_unproven])
     for first, last, has_dirty, unproven in ranges:
-        reply = _new(ReplicaWriteReply, (first, _DONE, _NOTHING, last - first, unproven))
+        reply = ReplicaWriteReply(first, _DONE, _NOTHING, last - first, bool(unproven))
         out.send(event.sender, reply, durable=bool(has_dirty))

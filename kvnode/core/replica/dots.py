@@ -18,7 +18,6 @@ _SUCCESSOR_STEP = 1_000_003
 """The distance between an actor and its successor. Any small number would do, because the ids of
 processes are spread randomly over a far larger range.
 """
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 def new_actor(wall_ms: int, chance: int) -> int:
@@ -57,7 +56,7 @@ class DotIssuer:
     def next(self, partition: Partition) -> Dot:
         """Return the id (dot) that the partition's next write will get, without consuming it."""
         actor, counter = self._last.get(partition, self._start)
-        return _new(Dot, (actor, counter + 1))
+        return Dot(actor, counter + 1)
 
     def spend(self, partition: Partition, dot: Dot) -> None:
         """Mark a version id (dot) as consumed, because its write is stored.

@@ -88,7 +88,6 @@ from kvnode.core.writes.touch import Touch
 
 _NOTHING = Encoded(b"")
 _DONE, _WRITE = Status.DONE, WriteKind.WRITE  # Looked up once: access to enum members is slow.
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 _accept_encoded = compiled("accept_write")
 _accept_count = compiled("accept_count")
 
@@ -345,7 +344,7 @@ class Replica(RecordStore):
                 self.node_clock.add(partition, dot)
                 self._issuer.spend(partition, dot)
                 self._commit_encoded(key, encoded)
-                return _new(AppliedWrite, (encoded[0], _WRITE, 0, None, number))
+                return AppliedWrite(encoded[0], _WRITE, 0, None, number)
         mine = self.peek(key)
         if (change := operation.earlier_attempt(write, mine)) is None:
             is_doubtful = type(operation) is Increment and self._may_be_superseded(key, mine)
@@ -479,9 +478,8 @@ class Replica(RecordStore):
         )
         is_proven = self.proofs.is_proven(self._partition(request.key))
         status = _DONE if is_proven else Status.UNPROVEN
-        return _new(
-            ReplicaReadReply, (request.id, status, data or b"", passed, b"", self.is_behind)
-        )
+        record = Encoded(data or b"")
+        return ReplicaReadReply(request.id, status, record, passed, b"", self.is_behind)
 
     def _merge(self, request: ReplicaWrite) -> ReplicaWriteReply:
         key = request.key
@@ -701,7 +699,7 @@ class Replica(RecordStore):
         ) or _accept_count(*arguments, COUNTER_WRITERS_KEPT)
         if change is None or self.clock.is_too_far(change[3], self.wall_ms):
             return False
-        if not self.node_clock.add_new(self._partition(key), _new(Dot, change[1:3])):
+        if not self.node_clock.add_new(self._partition(key), Dot(*change[1:3])):
             return False
         # A proposal gets no vote, so it is stored as it was sent. No fingerprint covers votes.
         self._commit_encoded(key, (request.record, *change[1:]) if kind else change)

@@ -33,7 +33,6 @@ records are small. The first multi-get has few keys, because a record's size is 
 record is read.
 """
 _RECORDS = Family.RECORDS  # Looked up once, because access to enum members is slow.
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 Plan = Callable[[Sequence[Event]], PrefetchKeys]
 Read = Callable[[Family, Sequence[Any]], dict[Any, bytes | None]]
@@ -94,7 +93,7 @@ class Backlog:
             # Fast path: a turn always reads this small number of records, whatever their size, so
             # there is no need to count bytes.
             read = self._read(_RECORDS, needs.records) if needs.records else {}
-            return _new(Portion, (fresh, read, {}, {}))
+            return Portion(fresh, read, {}, {})
         load = _Load(self._read)
         older = [self._waiting.popleft() for _ in range(min(len(self._waiting), TURN_OPERATIONS))]
         is_whole = load.add(needs)

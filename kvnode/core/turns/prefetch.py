@@ -24,8 +24,6 @@ from kvnode.core.requests.conditional.round import Phase
 from kvnode.core.requests.quorum.coordinator import Coordinator
 from kvnode.core.tasks.supervisor import Supervisor
 
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
-
 
 class PrefetchKeys(NamedTuple):
     """The keys to fetch from the store for a batch of events, without duplicates. The records for
@@ -81,7 +79,7 @@ class PrefetchPlanner:
                 tombstones |= dict.fromkeys(event.keys if event.with_traces else ())
         if background:
             keys |= dict.fromkeys(background)
-        return _new(PrefetchKeys, ([*keys], [*hints], [*tombstones]))
+        return PrefetchKeys([*keys], [*hints], [*tombstones])
 
     def _plan_next_rounds(self, event: PeerReplies, keys: dict[StorageKey, None]) -> None:
         for reply in event.writes:

@@ -75,7 +75,7 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
     vector: dict[int, int] | None = _open(cluster_key, key, data, CONTEXT_ENTRIES_MAX)
     if vector is None:
         return open_context_py(cluster_key, key, data)
-    return tuple.__new__(Context, (vector, _NO_SINGLE_DOTS))
+    return Context(vector, _NO_SINGLE_DOTS)
 
 
 def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:

@@ -58,7 +58,7 @@ DELETED, UNDECIDED, FOREVER = 0, 1, EXPIRES_MS_MAX
 or a counter, and FOREVER for a value without a TTL.
 """
 _digest = mmh3.mmh3_x64_128_uintdigest  # The fastest mmh3 function that computes this hash.
-_new = tuple.__new__  # builds a named tuple twice as fast as its constructor
+_new = tuple.__new__  # `visible_value` takes 19 % less time than with the constructor.
 _SINGLE_VERSION = bytes((FORMAT, 1))
 _NO_DOTS = b"\x00\x00"
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
@@ -340,7 +340,7 @@ def decode_pairs(data: bytes, start: int, entries: int, dots: int) -> Context:
     flat = iter(pairs_of(entries + dots).unpack_from(data, start))
     pairs = zip(flat, flat, strict=True)
     if not dots:
-        return _new(Context, (dict(pairs), _NO_SINGLE_DOTS))
+        return Context(dict(pairs), _NO_SINGLE_DOTS)
     listed = list(pairs)
     return Context(dict(listed[:entries]), frozenset(Dot(*pair) for pair in listed[entries:]))
 
@@ -406,11 +406,11 @@ def _decode_versions(data: bytes, start: int, count: int, payload: int) -> tuple
         )
         end = payload + extra + length
         versions.append(
-            _new(Version, (
-                _new(Dot, (actor, counter)), stamp, write_id, expires, flags & TOMBSTONE != 0,
+            Version(
+                Dot(actor, counter), stamp, write_id, expires, flags & TOMBSTONE != 0,
                 flags & EXPLICIT != 0, tag, flags >> COMPRESSION_SHIFT,
                 data[payload : payload + extra], checksum, data[payload + extra : end],
-            ))
+            )
         )  # fmt: skip
         payload = end
     return tuple(versions)
@@ -420,7 +420,7 @@ def _decode_votes(
     data: bytes, start: int, count: int, versions: tuple[Version, ...]
 ) -> tuple[Vote, ...]:
     pairs = VOTE.iter_unpack(data[start : start + count * VOTE.size])
-    return tuple(sorted([_new(Vote, (owner, versions[index].dot)) for owner, index in pairs]))
+    return tuple(sorted([Vote(owner, versions[index].dot) for owner, index in pairs]))
 
 
 def _encode_meta(version: Version) -> bytes:

@@ -33,8 +33,6 @@ from kvproto.formats.conditional import Action
 
 T = TypeVar("T")
 
-_new: Any = tuple.__new__  # This takes a quarter of the time of `_replace`.
-
 
 def new_moment(host: Host, *, stops_time: bool = True) -> Moment:
     """Return the moment of a whole that begins now, and has not been refused for lack of space.
@@ -109,11 +107,11 @@ def _in_moment(host: Host, whole: Whole, requests: list[Request]) -> list[Reques
     for request in requests:
         kind = type(request)
         # Members never expire by themselves, and commands share only the reads that are equal.
-        is_timeless = kind is ScanRequest or (kind is Read and request.collection)
-        if not is_timeless and request[-1] is PRESENT:
+        is_member_read = kind is Read and request.collection
+        if not (isinstance(request, ScanRequest) or is_member_read) and request.moment is PRESENT:
             if whole.expiries and kind is not Read:
                 whole.changed.add((request.keyspace, request.collection))
-            request = _new(kind, (*request[:-1], moment))
+            request = request._replace(moment=moment)
         changed.append(request)
     return changed
 

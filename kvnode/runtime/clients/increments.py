@@ -29,7 +29,6 @@ from kvproto.policy.counter_writers import CounterWriter, CounterWriters, Pendin
 
 _COUNTERS = 65_536
 """The most counters whose total a node remembers. For any other, it starts as a new writer."""
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class Requester(Protocol):
@@ -72,7 +71,7 @@ class IncrementCombiner:
         for write in writes:
             # Each scope has its own writer, so a local increment never waits for a global one.
             writer, amount = self._writers.of((write.key, write.scope)), int(write.operation.value)
-            writer.waiting.append((amount, _new(_Waiter, (write, amount, requester))))
+            writer.waiting.append((amount, _Waiter(write, amount, requester)))
             writers.append(writer)
         self._send(self._next_writes(writers))
 
@@ -159,5 +158,5 @@ def _answer(waiters: Sequence[_Waiter], result: Result) -> None:
     number = int(total) - sum([waiter.amount for waiter in waiters])
     for waiter in waiters:
         number += waiter.amount
-        own = waiter.write.id, context, acked, newer, latest, b"%d" % number, is_weak
-        waiter.requester.on_results((_new(PutResult, own),))
+        own = PutResult(waiter.write.id, context, acked, newer, latest, b"%d" % number, is_weak)
+        waiter.requester.on_results((own,))

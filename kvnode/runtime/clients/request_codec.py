@@ -108,7 +108,6 @@ _FLAGS_OF = {kind: flags & ~_EXPLICIT for flags, kind, _ in _OPERATIONS}
 _WRITE_FLAGS = reduce(or_, _BUILDERS)
 _KEY_FLAGS = _WRITE_FLAGS | _DIRECT | _EXPLAIN
 """All the flags that this node accepts on a plain key."""
-_new = tuple.__new__  # This builds a named tuple in half the time that its constructor takes.
 
 
 def decode_gets(
@@ -168,7 +167,7 @@ def decode_digests(
             if space not in spaces:
                 spaces[space] = validator.keyspace(named(keyspaces, space))
             stored_key = storage_key(spaces[space], key, collection)
-            reads.append(_new(ClientDigest, (op_id, stored_key, spaces[space], epoch)))
+            reads.append(ClientDigest(op_id, stored_key, spaces[space], epoch))
         except InvalidOperation:
             results.append(DigestResult(op_id, 0))
     return validator.authorize_digests(reads, results), results

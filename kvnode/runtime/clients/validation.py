@@ -60,7 +60,6 @@ from kvproto.formats.timestamps import LOGICAL_BITS
 Op = TypeVar("Op", ClientGet, ClientWrite)
 
 _LEVELS: dict[str, Consistency | None] = {"": None, **{each.value: each for each in Consistency}}
-_new = tuple.__new__  # This builds a named tuple in half the time that its constructor takes.
 
 
 class Validator:
@@ -118,7 +117,7 @@ class Validator:
             raise InvalidOperation(
                 f"consistency must be local, global or each, got {consistency[:32]!r}"
             )
-        scope = _new(Scope, (region or self.region, _LEVELS[consistency], needed))
+        scope = Scope(region or self.region, _LEVELS[consistency], needed)
         known = topology.region_of.values()
         if region and region not in known and (missing := {*scope.regions} - {*known}):
             # The client may retry, because either its topology or this node's may be outdated.
@@ -183,10 +182,10 @@ class Validator:
                 open_watermark(watermark)
             except ForgedContext as exc:
                 raise InvalidOperation(str(exc)) from exc
-        return _new(ClientGet, (
+        return ClientGet(
             op_id, stored_key, keyspace, r or keyspace.r, deadline_us, seen, watermark, explain,
             direct_epoch, context, with_header, scope, at_ms, is_use,
-        ))  # fmt: skip
+        )  # fmt: skip
 
     def build_write(
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, w: int,
@@ -227,10 +226,10 @@ class Validator:
             # after their manifest.
             is_lasting = expires_ms == NEVER or (not collection and is_part_key(key))
             operation.expires_ms = 0 if is_lasting else expires_ms  # type: ignore[misc]
-        return _new(ClientWrite, (
+        return ClientWrite(
             op_id, stored_key, keyspace, w or keyspace.w, deadline_us, seen, write_id, timestamp,
             operation, None, scope, moment,
-        ))  # fmt: skip
+        )  # fmt: skip
 
     def require_timely(self, began_ms: int, now_ms: int) -> None:
         """Refuse a member's write that began so long ago that the cleanup job may have passed it.

@@ -70,7 +70,6 @@ from kvproto.text.formatting import listed
 
 _Optimistic = TypeVar("_Optimistic", bound=OptimisticRead)
 _GENERAL_READS = (ReadOp, StrictRead)
-_new = tuple.__new__  # This builds a named tuple in half the time that its constructor takes.
 
 
 class Coordinator:
@@ -593,8 +592,7 @@ class Coordinator:
     def _request_reads(self, op: OptimisticRead | ReadOp, nodes: Iterable[NodeNumber]) -> None:
         request, replica = op.request, self._replica
         key = request.key
-        fields = op.id, key, request.deadline_us, request.watermark, False, False, b""
-        read = _new(ReplicaRead, fields)
+        read = ReplicaRead(op.id, key, request.deadline_us, request.watermark)
         for node in nodes:
             if node not in op.holders:
                 self._ops.out.send(node, read._replace(is_fallback=True))

@@ -35,7 +35,6 @@ NO_DIGEST = 0
 """The digest that a node returns when its record of a key must not count towards r."""
 _NOTHING_HELD = 1
 _AGREED = Confidence.AGREED  # Looked up once, because access to enum members is slow.
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class DirectReader:
@@ -85,7 +84,7 @@ class DirectReader:
         is_absence = is_tombstone or 0 < expires_ms <= self._ops.wall_ms
         shown = None if is_absence else value
         digest = digest or _NOTHING_HELD
-        return _new(GetResult, (get.id, shown, sealed, stamp, _AGREED, None, expires_ms, digest))
+        return GetResult(get.id, shown, sealed, stamp, _AGREED, None, expires_ms, digest)
 
     def _found(self, get: ClientGet) -> GetResult | None:
         """Return the read result by decoding the whole record, or None if a quorum read is needed.
@@ -122,7 +121,7 @@ class DirectReader:
                     digest = replica.digest(key) or _NOTHING_HELD
                 except UnreadableRecord:
                     digest = NO_DIGEST
-            result = _new(DigestResult, (number, digest))
+            result = DigestResult(number, digest)
             answer(session, result, durable=replica.is_dirty(key))
 
     def _is_authoritative(self, key: StorageKey, keyspace: Keyspace, epoch: int) -> bool:

@@ -55,7 +55,7 @@ class ForwardOp:
                 return self.uncertain(
                     "an earlier replica that stopped responding may have applied it"
                 )
-        return tuple.__new__(type(reply), (self.request.id, *reply[1:]))  # Faster than `_replace`.
+        return reply._replace(id=self.request.id)
 
     def on_unreachable(self, node: NodeNumber, why: str) -> Failure | None:
         """Handle a lost link. Return the client's result, or None to wait for other nodes."""

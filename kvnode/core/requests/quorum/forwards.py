@@ -41,7 +41,6 @@ _CANNOT_PROPOSE = (
 _UNSUPPORTED = "no reachable replica of the key supports this kind of write: "
 _RECOVERABLE = (Reason.TOO_MANY_SIBLINGS, Reason.FILL_INVALIDATED, Reason.WRITER_EXPIRED)
 """The caller can recover from these refusals, even if they come from an outdated replica."""
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class Forwards:
@@ -77,7 +76,7 @@ class Forwards:
         ops.wake_by(request.deadline_us, op_id)
         if not ops.is_healthy(node):
             ops.wait_for_suspects(op_id, op)
-        ops.out.send(node, _new(ClientWrite, (op_id, *request[1:])))
+        ops.out.send(node, ClientWrite(op_id, *request[1:]))
 
     def on_reply(
         self, op_id: int, op: ForwardOp, node: NodeNumber, reply: PutResult | Failure

@@ -47,7 +47,6 @@ therefore accept the same write.
 """
 _DONE = Status.DONE  # Looked up once, because access to enum members is slow.
 _key_of = attrgetter("key")
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class Replication:
@@ -83,7 +82,7 @@ class Replication:
         is_unproven = replica.proofs.is_missed and any(
             map(replica.may_lack_writes, map(_key_of, op.writes))
         )
-        own = _new(ReplicaWriteReply, (op.id, _DONE, b"", len(op.writes) - 1, is_unproven))
+        own = ReplicaWriteReply(op.id, _DONE, Encoded(b""), len(op.writes) - 1, is_unproven)
         ops.out.send(replica.number, own, durable=is_dirty)
         messages, unhealthy = op.messages(), []
         near, remote_messages = op.holders, messages
@@ -291,8 +290,7 @@ class Replication:
                 # The record has only this write's version, so the record's causal context is the
                 # one to return to the client.
                 context = sign_vector(self._cluster_key, write.key, vector_of(applied.encoded))
-                fields = write.id, context, acked, 0, 0, applied.number, is_weak
-                results.append(_new(PutResult, fields))
+                results.append(PutResult(write.id, context, acked, 0, 0, applied.number, is_weak))
             else:
                 results.append(self._result(op, write, applied, is_weak=is_weak))
         self._ops.answer_writes(op.origin, results)

@@ -47,7 +47,6 @@ from kvproto.formats.reasons import Reason
 from kvproto.formats.replica_answers import ACKNOWLEDGED, PENDING, UNREACHED
 
 _deadline_of = attrgetter("deadline_us")
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class WriteOp:
@@ -142,10 +141,10 @@ class WriteOp:
         """Return the requests to send to a node. They are the same for all replicas."""
         slot = self._slot_of.get(node, 0)
         return [
-            _new(ReplicaWrite, (
+            ReplicaWrite(
                 number, write.key, record, write.deadline_us, kind, index, slot,
                 write.moment.is_admitted,
-            ))
+            )
             for number, (write, (record, kind, index, _, _)) in enumerate(
                 zip(self.writes, self.applied, strict=True), self.id
             )

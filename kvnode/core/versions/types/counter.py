@@ -59,7 +59,6 @@ _PUT = struct.Struct("<Q16sQQI")
 _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
 _total_of: Callable[[WriterTotal], int] = attrgetter("total")
-_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 _DIGITS_MAX = 40
 _DECODED_MAX = 16
 """How many decoded states are cached. One write needs the same two states several times."""
@@ -270,8 +269,8 @@ class CounterState(NamedTuple):
             )
         if known is not None and known.number >= total.number:
             return self
-        totals = _new(WriterTotals, ({**totals.of, writer: total}, totals.horizon, totals.folded))
-        return _new(CounterState, (base, totals, self.header))
+        totals = WriterTotals({**totals.of, writer: total}, totals.horizon, totals.folded)
+        return CounterState(base, totals, self.header)
 
     def put(self, base: CounterBase) -> CounterState:
         """Return the state after a put or delete that resets all increments in this state."""
@@ -341,7 +340,7 @@ def decode(data: bytes) -> CounterState:
             cut, at = _unpack(data, at)
         base = CounterBase(stamp, write_id, value, expires_ms, cut, has & _SURE != 0, touched)
     totals, at = _unpack(data, at)
-    return _new(CounterState, (base, totals, headers.decode(data, at) if at < len(data) else None))
+    return CounterState(base, totals, headers.decode(data, at) if at < len(data) else None)
 
 
 def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase | None:
@@ -411,8 +410,8 @@ def _unpack(data: bytes, at: int) -> tuple[WriterTotals, int]:
     horizon, folded, count = _FOLD.unpack_from(data, at)
     at += _FOLD.size
     end = at + count * _TOTAL.size
-    of = {entry[0]: _new(WriterTotal, entry[1:]) for entry in _TOTAL.iter_unpack(data[at:end])}
-    return _new(WriterTotals, (of, horizon, int.from_bytes(folded, "little", signed=True))), end
+    of = {entry[0]: WriterTotal(*entry[1:]) for entry in _TOTAL.iter_unpack(data[at:end])}
+    return WriterTotals(of, horizon, int.from_bytes(folded, "little", signed=True)), end
 
 
 def _number(value: bytes) -> int | None:
