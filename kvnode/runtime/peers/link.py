@@ -73,6 +73,8 @@ REQUESTS = frozenset(
 """The types of message that travel on the sender's own streams. Replies use the receiver's."""
 _EXCHANGED = frozenset((*EXCHANGE_REQUESTS, *EXCHANGE_RESPONSES))
 _SETTLING = frozenset((*SETTLE_REQUESTS, *SETTLE_RESPONSES))
+_REJECTION_GRACE_US = 10_000_000
+"""A peer's rejections become an error after this time. One probe of a busy node can time out."""
 
 
 def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a large union
@@ -276,6 +278,8 @@ class Peer:
         self.incarnation = 0
         self._logged_refusals: deque[tuple[str, int]] = deque(maxlen=2)
         """The reason and log level of the last refusal at each address, which is logged once."""
+        self._rejected_since_us: int | None = None
+        """When the peer first rejected this node, if it has not accepted it since."""
         self._is_behind = False
         """Whether the peer's last handshake showed an older topology, which may not list this
         node.
@@ -361,11 +365,8 @@ class Peer:
         if frame.hello.refused and frame.hello.final:
             self.local.handshaker.on_rejected_permanently(frame.hello.reason)
         if frame.hello.refused:
-            # A rejection is expected while a node joins, because one side does not know the current
-            # members yet. It is only a warning: the next handshake carries the topology, or the
-            # joining node raises the alarm.
-            is_joining = self._is_behind or self.local.installer.is_outside
-            self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
+            self._on_rejected(frame.hello)
+        self._rejected_since_us = None
         if self.local.installer.is_outside:
             self._complain(self.local.installer.why_isolated, logging.WARNING)
         if too_old := self.local.versions.outdated(frame.hello):
@@ -486,6 +487,18 @@ class Peer:
         self._report(self._detector.on_lost(self.number, why, self._clock.now_us()))
         self.link.end()
         self.bulk.end()
+
+    def _on_rejected(self, hello: peer_pb2.Hello) -> NoReturn:
+        """Log the peer's rejection, which is a warning as long as it is likely to end by itself."""
+        now = self._clock.now_us()
+        # While a node joins, one side does not know the current members yet. The next handshake
+        # carries the topology, or the joining node raises the alarm.
+        if self._is_behind or self.local.installer.is_outside:
+            self._complain(hello.reason, logging.WARNING)
+        if self._rejected_since_us is None:
+            self._rejected_since_us = now
+        is_lasting = hello.final or now - self._rejected_since_us > _REJECTION_GRACE_US
+        self._complain(hello.reason, logging.ERROR if is_lasting else logging.WARNING)
 
     def _complain(self, why: str, level: int = logging.ERROR) -> NoReturn:
         if (why, level) not in self._logged_refusals:

@@ -64,9 +64,12 @@ async def test_link_reconnects_after_a_handshake_timeout(monkeypatch: pytest.Mon
         assert next(mute, None) is None
 
 
-def test_rejection_is_logged_once_and_the_link_keeps_retrying(
-    caplog: pytest.LogCaptureFixture,
+@pytest.mark.parametrize(("grace_us", "levels"), [(10**9, ["WARNING"]), (0, ["WARNING", "ERROR"])])
+def test_rejection_is_an_error_only_if_it_lasts_and_the_link_keeps_retrying(
+    caplog, monkeypatch, grace_us, levels
 ) -> None:
+    monkeypatch.setattr(link, "_REJECTION_GRACE_US", grace_us)
+
     async def test() -> None:
         async with Rig() as rig:
             rig.other.hello = peer_pb2.Hello(node="n2", refused=True, reason="n1 is alive")
@@ -80,10 +83,11 @@ def test_rejection_is_logged_once_and_the_link_keeps_retrying(
             )
             await rig.events.next(PeerUp)
 
-    with caplog.at_level(logging.ERROR, "kvnode"):
+    with caplog.at_level(logging.WARNING, "kvnode"):
         run(test)
-    ours = [record for record in caplog.records if record.name.startswith("kvnode")]
-    assert [record.message for record in ours] == ["peer_refused peer=n2 why=n1 is alive"]
+    ours = [record for record in caplog.records if record.message.startswith("peer_refused")]
+    assert [record.levelname for record in ours] == levels
+    assert {record.message for record in ours} == {"peer_refused peer=n2 why=n1 is alive"}
 
 
 def test_refusal_by_a_node_that_has_not_joined_yet_is_only_a_warning(caplog):
