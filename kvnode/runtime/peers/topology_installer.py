@@ -43,6 +43,8 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from kvnode.storage.port import Engine, Position, StorageFull, StorageStalled
 from kvproto import kv_pb2
+from kvproto.formats.reasons import Reason
+from kvproto.formats.released_texts import Carrier, encode_message
 
 log = logging.getLogger(__name__)
 
@@ -128,10 +130,11 @@ class TopologyInstaller:
         if self.membership is not None:
             return self.membership.why_isolated
         if self.is_removed:
-            return (
+            text = (
                 f"{self._id} was removed from the cluster in or before topology version (epoch) "
                 f"{self.topology.epoch}"
             )
+            return encode_message(Carrier.STDERR, text, Reason.NODE_REMOVED)
         if self._number in self._replica.topology.expelled:
             return (
                 f"{self._id} was expelled after a long absence, and has discarded its data: it "
