@@ -177,6 +177,15 @@ def trim_context(context: Context, live: Collection[Dot]) -> Context:
     return Context(vector, context.dots - gone)
 
 
+def may_have_trimmed(record: Record, dot: Dot) -> bool:
+    """Return whether the record's context may have covered `dot` before `trim_context` cut it."""
+    context = record.context
+    if len(context.vector) + len(context.dots) < CONTEXT_ENTRIES_MAX or covers(context, dot):
+        return False
+    live = {each.dot.actor for each in record.versions}
+    return all(dot.actor < actor for actor in context.vector if actor not in live)
+
+
 def without_hidden(context: Context, hidden: Collection[Dot], *, shown: Collection[Dot]) -> Context:
     """Return the causal context for a client that was shown only some of a record's siblings.
 

@@ -84,10 +84,10 @@ class ReadOp:
     """One quorum read in progress."""
 
     __slots__ = (
+        "_confirmers",
         "_decision",
         "_fixed_time_ms",
         "_is_sloppy",
-        "_is_unconfirmed",
         "_late",
         "_late_until_us",
         "_limits",
@@ -184,8 +184,10 @@ class ReadOp:
         """
         self._reachable = list(reachable)
         self._weak: WeakQuorum | None = None
-        self._is_unconfirmed = False
-        """Whether a proven replica must confirm the result by accepting its repair."""
+        self._confirmers: Sequence[NodeNumber] = ()
+        """The proven replicas, if any, of which one must confirm the result by accepting its
+        repair.
+        """
         self._is_sloppy = request.keyspace.sloppy
         self._may_add_fallbacks = request.keyspace.sloppy
         """True if the keyspace allows sloppy quorums and the fallback nodes have not been added to
@@ -271,8 +273,8 @@ class ReadOp:
                 self.repaired.append(node)
             if reply.record:
                 self._learn(reply.record)
-            if self._is_unconfirmed and self.replies.is_usable_owner(node):
-                self._is_unconfirmed = False
+            if node in self._confirmers:
+                self._confirmers = ()
                 self._wait_until(self._repair_ends_at(now), now, fx)
         self._finish_if_repaired(now, fx)
 
@@ -284,7 +286,7 @@ class ReadOp:
             return
         if now < min(self._phase_ends_us, self.request.deadline_us):
             fx.wake(self, min(self._phase_ends_us, self.request.deadline_us))
-        elif self.phase is Phase.REPAIRING and self._is_unconfirmed:
+        elif self.phase is Phase.REPAIRING and self._confirmers:
             self._fail(fx, ErrorCode.TIMEOUT, "the deadline passed during a read repair", now)
         elif self.phase is Phase.REPAIRING:
             self.repair_failed = True
@@ -454,12 +456,13 @@ class ReadOp:
         self.phase = Phase.REPAIRING
         for node in stale[:]:
             fx.repair(self, node, state)
-        can_confirm = any(map(self.replies.is_usable_owner, stale))
-        self._is_unconfirmed = can_confirm and self.replies.may_have_reaped_version()
+        self._confirmers = [node for node in self.replies.trimmed_owners() if node in stale]
+        if not self._confirmers and self.replies.may_have_reaped_version():
+            self._confirmers = [*filter(self.replies.is_usable_owner, stale)]
         self._wait_until(self._repair_ends_at(now), now, fx)
 
     def _repair_ends_at(self, now: Instant) -> int:
-        if self._is_unconfirmed:
+        if self._confirmers:
             return self.request.deadline_us
         return now + self._limits.repair_wait_ms * 1_000 + self.round_trip_us
 
@@ -468,13 +471,16 @@ class ReadOp:
             self._decision = self.replies.decide(self.request, now_ms=self.expiry_time_ms)
 
     def _finish_if_repaired(self, now: Instant, fx: Effects) -> None:
-        if self._is_unconfirmed and not any(map(self.replies.is_usable_owner, self._repairing)):
+        if self._confirmers and not any(node in self._repairing for node in self._confirmers):
             # No proven replica has accepted the repair, so their own records must decide.
-            self._is_unconfirmed, self._repairing = False, []
+            self._confirmers, self._repairing = (), []
             if self.replies.forget_unproven():
                 self.phase = Phase.WAITING
                 self._evaluate(now, fx)
                 return
+            if self.replies.trimmed_owners():
+                why = "the read repair failed, so it is unknown whether an old value was replaced"
+                self._fail(fx, ErrorCode.UNAVAILABLE, why, now)
         if self.phase is Phase.REPAIRING and not self._repairing:
             self._finish(fx)
 

@@ -25,6 +25,7 @@ from kvnode.core.versions.dvvset import (
     Record,
     clashes,
     covers_all,
+    may_have_trimmed,
     split_by_cover,
 )
 from kvnode.core.versions.merge import merge_hint, sync
@@ -159,6 +160,20 @@ class ReadReplies:
             with suppress(DamagedRecord):  # An absent or undecodable record confirms nothing.
                 held.update(each.dot for each in decode(self._key, self.record_of(node)).versions)
         return any(each.dot not in held for each in self.merged.versions)
+
+    def trimmed_owners(self) -> list[NodeNumber]:
+        """Return the proven replicas that may have replaced a sibling of `merged`, and have since
+        dropped its actor from their context. They too reveal that only in their reply to a repair.
+        """
+        if len(self.merged.versions) <= 1:
+            return []
+        found = []
+        for node in filter(self.is_usable_owner, self.answered):
+            with suppress(DamagedRecord):
+                held = decode(self._key, self.record_of(node))
+                if any(may_have_trimmed(held, each.dot) for each in self.merged.versions):
+                    found.append(node)
+        return found
 
     def forget_unproven(self) -> bool:
         """Discard the responses of the replicas that do not count. Return whether there was one."""

@@ -461,6 +461,41 @@ def test_merge_beyond_the_sibling_limit_is_returned_without_repair() -> None:
     assert (read.fx.repaired, read.op.repair_failed) == ({}, True)
 
 
+def after_many_actors(first: int) -> Record:
+    """Return a record whose context is full."""
+    others = dict.fromkeys(range(first, first + CONTEXT_ENTRIES_MAX - 1), 1)
+    return record(version("c1"), seen=Context({dot("c1").actor: 1, **others}))
+
+
+@pytest.mark.parametrize("repair", ["late", "lost", "never"])
+def test_replaced_value_of_a_dropped_actor_is_never_returned(repair) -> None:
+    current = after_many_actors(10)
+    read = Reading(keyspace=SIBLINGS)
+    read.receive(1, OLD)
+    read.receive(2, current)
+    read.repair(1)
+    read.wake(100 + REPAIR_US)
+    assert read.fx.is_open
+    if repair == "late":
+        read.repair(2, brings=Record(sync(OLD, current).context, current.versions, ()))
+        assert read.fx.answers[0][1].versions == current.versions
+    elif repair == "lost":
+        read.lose(2)
+        assert (read.fx.failure.code, read.fx.answers) == (ErrorCode.UNAVAILABLE, [])
+    else:
+        read.wake(read.op.request.deadline_us - NOW)
+        assert (read.fx.failure.code, read.fx.answers) == (ErrorCode.TIMEOUT, [])
+
+
+def test_sibling_of_a_recent_actor_needs_no_repair_although_the_context_is_full() -> None:
+    recent = version(f"{chr(1_000)}1")  # The letter gives the actor's id.
+    read = Reading(keyspace=SIBLINGS)
+    read.receive(1, record(recent))
+    read.receive(2, after_many_actors(10))
+    read.wake(100 + REPAIR_US)
+    assert read.fx.decision.confidence is Confidence.SIBLINGS
+
+
 def test_oversized_merged_context_keeps_the_newest_actors() -> None:
     read = Reading()
     for number, first in ((1, 10), (2, 10 + CONTEXT_ENTRIES_MAX // 2)):
