@@ -145,7 +145,17 @@ def _read_not_confirmed() -> Sequence[Place]:
 @mutant("owners", breaks="12-proposals-descend")
 def _fallbacks_count() -> Sequence[Place]:
     """Fallback nodes count towards a quorum, as they do for plain writes."""
-    quorums_of = quorums.quorums_of
+    quorums_of, on_prepare = quorums.quorums_of, KeyAcceptor.on_prepare
+
+    def also_as_fallback(self: KeyAcceptor, request: Any, now: int) -> Any:
+        # A node is unproven in a partition that it does not own, which alone would hide the bug.
+        replica, reply = self._replica, on_prepare(self, request, now)
+        partition = replica.trees.partition_of(request.key)
+        is_fallback = replica.number not in replica.topology.owner_numbers[partition]
+        if is_fallback and reply.status is Status.UNPROVEN:
+            replica.marks.raise_promise(partition, request.ballot, replica.turn)
+            return reply._replace(status=Status.DONE, marks=replica.marks.of(partition).encode())
+        return reply
 
     def broken(topology: Any, partition: int, keyspace: Any) -> tuple[quorums.Quorum, ...]:
         members = [member.number for member in topology.members if keyspace.sloppy]
@@ -154,7 +164,7 @@ def _fallbacks_count() -> Sequence[Place]:
             for quorum in quorums_of(topology, partition, keyspace)
         )
 
-    return everywhere(quorums_of, broken)
+    return [*everywhere(quorums_of, broken), (KeyAcceptor, "on_prepare", also_as_fallback)]
 
 
 @mutant("rows", breaks="12-linearizable")
