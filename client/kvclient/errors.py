@@ -48,7 +48,7 @@ class KVError(Exception):
     default_outcome: ClassVar[Outcome] = None
     default_retry_safe: ClassVar[bool] = False
 
-    reason: Reason = Reason.OTHER
+    _reason = Reason.OTHER.value  # A plain string lets other versions unpickle the error.
 
     def __init__(
         self, message: str, *, outcome: Outcome = None, replies: tuple[Reply, ...] = ()
@@ -57,6 +57,18 @@ class KVError(Exception):
         self.outcome: Outcome = outcome or self.default_outcome
         self.retry_safe: bool = self.default_retry_safe
         self.replies = replies
+
+    @property
+    def reason(self) -> Reason:
+        """The specific cause of the error."""
+        try:
+            return Reason(self._reason)
+        except ValueError:  # A later version has pickled the error.
+            return Reason.OTHER
+
+    @reason.setter
+    def reason(self, reason: Reason) -> None:
+        self._reason = str(reason)
 
 
 _Error = TypeVar("_Error", bound=KVError)
