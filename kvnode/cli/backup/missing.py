@@ -32,6 +32,7 @@ from kvnode.cli.cluster.generations import GenerationGuard
 from kvnode.cli.errors import CommandError, describe_error
 from kvnode.cli.progress import Lines, Progress, progress
 from kvnode.cli.repair.missed_writes import wait_for_replicas
+from kvnode.core.typed_keys import MEMBER_MARK, SCORE_BOUNDS
 from kvnode.core.versions.saved import is_saved_header, packed, saved_contents
 from kvproto import kv_pb2
 from kvproto.formats.mergeable import is_mergeable
@@ -140,9 +141,17 @@ class _KeyspaceRestorer:
         """Restore the keys and collections whose names have a prefix."""
         large: dict[bytes, SavedRecord] = {}
         opened: dict[bytes, SavedRecord] = {}
+        empty: dict[bytes, SavedRecord] = {}
         async for records in self._segments():
             values, headers = self._select(records, prefix, large)
             self._count(values, await self._send(values))
+            # A header outlives the key's last member, so it is offered only once a member follows.
+            empty |= {each.key: each for each in headers}
+            headers = [
+                empty.pop(x.collection)
+                for x in records
+                if x.collection in empty and self._is_item(x)
+            ]
             missing = await self._send(headers)
             self.counts.kept += len(headers) - len(missing)
             if self.options.dry_run:
@@ -182,6 +191,11 @@ class _KeyspaceRestorer:
             else:
                 values.append(live)
         return values, headers
+
+    def _is_item(self, record: SavedRecord) -> bool:
+        """Return whether a record shows that its typed key had a member."""
+        is_bounds = record.key == MEMBER_MARK + SCORE_BOUNDS
+        return is_member(record) and not is_bounds and self._live(record) is not None
 
     def _live(self, record: SavedRecord) -> SavedRecord | None:
         """Return a record with only the versions that a read would return, if there are any."""

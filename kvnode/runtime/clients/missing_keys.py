@@ -46,6 +46,7 @@ from kvproto.formats.fills import fill_id
 from kvproto.formats.parts import is_part_key
 from kvproto.formats.reasons import Reason
 from kvproto.formats.timestamps import ms_of_hlc
+from kvproto.text.formatting import abridged
 
 _AT_ONCE = 32
 """The number of keys that are read together. Each may have a value of the maximum size."""
@@ -77,7 +78,9 @@ class MissingKeys:
         if not request.missing.dry_run:
             require(Role.WRITE, keyspace.name)
         if older := validator.peer_levels.lacking(FeatureLevel.MISSING_KEYS, topology.members):
-            raise InvalidOperation(f"restoring missing keys needs kvnode 0.6.0; upgrade {older[0]}")
+            raise InvalidOperation(
+                f"restoring missing keys needs kvnode 0.6.0; upgrade {abridged(older)} first"
+            )
         if request.entries or len(request.missing.entries) > FRAME_OPERATIONS_MAX:
             raise InvalidOperation(
                 f"a request for missing keys must have at most {FRAME_OPERATIONS_MAX:,} entries, "

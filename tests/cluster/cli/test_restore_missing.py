@@ -66,6 +66,8 @@ def test_every_kind_of_key_returns_however_it_was_removed(nodes, tmp_path):
     with redis_at(nodes) as node:
         write_kinds(node, "kind:")
         saved = read_kinds(node, "kind:")
+        node.rpush("kind:emptied", "a")  # This key is absent, but its header is in the backup.
+        node.lpop("kind:emptied")
         run(nodes, "backup", tmp_path)
 
         node.delete(*keys)
