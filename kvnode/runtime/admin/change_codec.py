@@ -21,6 +21,7 @@ from kvnode.core.ring.changes import (
     RemoveRegion,
     RemoveUser,
 )
+from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.keyspaces.notification_flags import normalized_flags
 from kvnode.core.ring.membership import (
     AddNode,
@@ -36,6 +37,7 @@ from kvnode.core.ring.topology import Consistency, Durability, Evict, Resolve
 from kvnode.runtime.settings.keys import REGION_NAME, REPLICAS_MAX, TTL_S_MAX
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
+from kvproto.formats.reasons import Reason
 from kvproto.text.sizes import parse_size
 
 _ORDERS = {
@@ -52,6 +54,7 @@ def decode_changes(
 
     Raises:
         ValueError: The request is empty, or a change is malformed.
+        InvalidChange: This version does not know a kind of change.
     """
     if not request.changes:
         raise ValueError("the request contains no changes")
@@ -147,7 +150,8 @@ def _of_members(change: kv_pb2.Change) -> Change:
         case "recover":
             return Recover(tuple(change.recover.node))
         case what:
-            raise ValueError(f"this node does not support the topology change {what}")
+            text = f"this node does not support the topology change {what}"
+            raise InvalidChange(text, Reason.UNSUPPORTED_CHANGE)
 
 
 def _refuse_copies(n: int, value_bytes: int) -> None:

@@ -228,8 +228,10 @@ class ChangeCalls:
             joining = await asyncio.gather(
                 *(self._meet(each, is_plan=is_plan) for each in joining_nodes_of(changes).values())
             )
-        except ValueError as exc:
-            reason = Reason.NODE_NOT_RUNNING if isinstance(exc, NotRunning) else Reason.OTHER
+        except (ValueError, InvalidChange) as exc:
+            reason = exc.reason if isinstance(exc, InvalidChange) else Reason.OTHER
+            if isinstance(exc, NotRunning):
+                reason = Reason.NODE_NOT_RUNNING
             await abort_call(context, grpc.StatusCode.INVALID_ARGUMENT, str(exc), reason)
             raise
         return changes, joining

@@ -18,5 +18,7 @@ class FakeContext:
     def time_remaining(self) -> float | None:
         return self._left_s
 
-    async def abort(self, code: grpc.StatusCode, text: str, **_: object) -> None:
-        raise Aborted(code, text)
+    async def abort(self, code: grpc.StatusCode, text: str, *, trailing_metadata=()) -> None:
+        error = Aborted(code, text)
+        error.trailers = dict(trailing_metadata)
+        raise error

@@ -211,3 +211,9 @@ async def test_change_of_a_cancelled_call_is_given_up_if_it_was_not_proposed_yet
     await asyncio.wait([task])
     served.proposer.on_time(now_us(), Outbox())
     assert not served.proposer._proposals
+
+
+def test_unknown_kind_of_change_is_refused_with_its_reason() -> None:
+    with pytest.raises(Aborted) as caught:
+        Desk().change(kv_pb2.Change())
+    assert caught.value.trailers == {"kvnode-reason": "unsupported_change"}
