@@ -49,7 +49,9 @@ def require_quorums(
     total = count(topology.partitions, "partition")
     where = abridged([f"{each.partitions:,} of {total} of {each.keyspace}" for each in lost])
     verdict = f"stopping {listed(stopping)} would leave no quorum" if stopping else "no quorum"
-    causes = _causes(topology, lost, by_id, stopping)
+    causes = [*_causes(topology, lost, by_id, stopping)]
+    if stopping and not causes:
+        causes = ["the other replicas are healthy but too few, so waiting does not help"]
     raise CommandError("; ".join((f"{verdict} in {where}", *causes)))
 
 

@@ -18,3 +18,12 @@ def test_a_full_node_does_not_count_towards_a_write_quorum():
     assert require_quorums(topology, statuses, ids[2:])
     with pytest.raises(CommandError, match=ids[2]):
         require_quorums(topology, statuses, ids[:1])
+
+
+def test_a_stop_that_can_never_be_safe_is_reported_as_such():
+    topology = Cluster(3).topology
+    ids = [member.id for member in topology.members]
+    peers = [{"node": each, "state": "up"} for each in ids]
+    statuses = [kv_pb2.Status(node=each, peers=peers) for each in ids]
+    with pytest.raises(CommandError, match="waiting does not help"):
+        require_quorums(topology, statuses, ids[:2])
