@@ -63,7 +63,7 @@ def usage_of(nodes, name: str) -> Usage:
 
 def census_of(nodes, name: str) -> dict[str, int]:
     """Compact the store of a node that runs `PROGRAM`, and take a census of its process."""
-    return _request(nodes, name, signal.SIGURG)
+    return _request(nodes, name, signal.SIGUSR1)
 
 
 def _request(nodes, name: str, number: signal.Signals):
@@ -138,7 +138,7 @@ def main() -> int:
     replace_constants()
     shrink_store()
     signal.signal(signal.SIGUSR2, _write_report)
-    signal.signal(signal.SIGURG, _write_report)
+    signal.signal(signal.SIGUSR1, _write_report)
     status: int = importlib.import_module("kvnode.cli.main").main(sys.argv[1:])
     return status
 
