@@ -41,12 +41,12 @@ def measure(count: int) -> None:
         for batch in batches:
             db.put_many(dict.fromkeys(batch, bytes(100)))
         hints = total("hints_pending")
-        nodes.start("n3")
+        nodes.revive("n3")
         print(f"{hints:,.0f} hints: {seconds_until(lambda: not total('hints_pending')):.1f} s")
 
         nodes.wipe("n3")
         began = time.monotonic()
-        nodes.start("n3", timeout_s=_PATIENCE_S)
+        nodes.revive("n3", timeout_s=_PATIENCE_S)
         seconds_until(lambda: not nodes.metric("n3", "partitions_unproven"))
         print(f"refill of {count:,} keys: {time.monotonic() - began:.1f} s")
 

@@ -91,7 +91,7 @@ def _row(store: str, name: str, sick: RunResults, dead: RunResults) -> Row:
 @contextmanager
 def _wiped(cluster: Cluster, _plan: Plan) -> Iterator[None]:
     cluster.wipe(SICK)
-    cluster.start(SICK)
+    cluster.revive(SICK)
     yield
 
 
@@ -100,7 +100,7 @@ def _long_absent(cluster: Cluster, plan: Plan) -> Iterator[None]:
     cluster.kill(SICK)
     with cluster.client(timeout=60) as db:
         db.put_many({f"missed{key}": bytes(_VALUE_BYTES) for key in range(plan.keys // 4)})
-    cluster.start(SICK)
+    cluster.revive(SICK)
     yield
 
 
