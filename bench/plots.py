@@ -30,8 +30,8 @@ Drawn: TypeAlias = Figure
 COLOURS = dict(
     zip(
         SYSTEMS,
-        ("#1f5fa8", "#7fb2e5", "#2f8f5b", "#c23b3b", "#7a4fb0", "#c98a1b", "#555555"),
-        strict=False,
+        ("#1f5fa8", "#7fb2e5", "#2f8f5b", "#c23b3b", "#7a4fb0", "#c98a1b", "#555555", "#1b9e9e"),
+        strict=True,
     )
 )
 _STYLE = {

@@ -208,12 +208,13 @@ def losses_of(system: str) -> Mapping[str, Any]:
     return {**kept, "runs": [{**run, "system": system} for run in kept["runs"]]}
 
 
+@pytest.mark.parametrize("system", ["etcd", "chain"])
 def test_page_command_writes_the_page_and_its_plots(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    system: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("matplotlib")
     kept = tmp_path / "new" / "lost.json.gz"
-    command._keep(kept, dict(losses_of("etcd")))
+    command._keep(kept, dict(losses_of(system)))
     assert kept.read_bytes().startswith(b"\x1f\x8b")
     assert main(["page", str(kept), "--to", str(tmp_path / "page"), "--form", "png"]) == 0
     assert str(tmp_path / "page" / "README.md") in capsys.readouterr().out
