@@ -49,6 +49,8 @@ class MissingCounts:
     locks: int = 0
     incomplete: int = 0
     """The large values that were not restored, because the backup lacks some of their parts."""
+    has_begun: bool = False
+    """Whether the cluster may have been changed."""
 
 
 def restore_missing(
@@ -60,18 +62,19 @@ def restore_missing(
     """Restore the missing keys of some keyspaces, each given with its name in the cluster."""
     counts, began = MissingCounts(), time.monotonic()
 
-    def outcome() -> str:
-        if arguments.dry_run:
+    def outcome(advice: str = "Run") -> str:
+        if not counts.has_begun:
             return "nothing was changed"
         keys = terminal.count(counts.restored, "key")
-        return f"the restore is incomplete after {keys}. Run the same command again to resume"
+        return f"the restore is incomplete after {keys}. {advice} the same command again to resume"
 
     interrupts.set_outcome(outcome)
     try:
         asyncio.run(_restore_keyspaces(arguments, folder, snapshot, spaces, counts))
     except (CommandError, kvclient.KVError, OSError) as error:
         cause, status = describe_error(error)
-        raise CommandError(f"{cause}: {outcome()}", status=status) from error
+        state = outcome("Correct the cause, then run")
+        raise CommandError(f"{cause}: {state}", status=status) from error
     interrupts.set_outcome(
         "the restore had finished before the interrupt, so no work was cut short"
     )
@@ -109,6 +112,7 @@ async def _restore_keyspaces(
             db.topology, [name for _, name in spaces], arguments.timeout
         ):
             raise CommandError("the replicas have not caught up, so existing keys may seem missing")
+        counts.has_begun = not arguments.dry_run
         total = sum(each.keys for each, _ in spaces)
         with (
             nullcontext(Lines("checked", total, noun="keys"))  # A bar would capture the list.

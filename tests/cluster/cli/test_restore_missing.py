@@ -216,7 +216,8 @@ def test_the_keys_of_a_lost_group_return_and_newer_values_stay(tmp_path):
         db.wait_converged(timeout=60)
         group = [each.id for each in db.topology.members if each.number in db.topology.walks[0][:3]]
         nodes.kill(*group)
-        run(nodes, "restore", tmp_path, "--missing", "--timeout", 2, status=1)
+        refusal = run(nodes, "restore", tmp_path, "--missing", "--timeout", 2, status=1)
+        assert "nothing was changed" in refusal
         nodes.wipe(*group)
         nodes.start(*group)
         run(nodes, "wait-converged")
