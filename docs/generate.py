@@ -47,6 +47,7 @@ from kvnode.redis.typed.member_writes import STORED_MEMBERS_MAX
 from kvnode.runtime.clients.feeds import WAIT_MS_MAX
 from kvnode.runtime.settings import keys, toml
 from kvproto.formats.parts import PART_BYTES
+from kvproto.formats.reasons import Reason
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 NOTICE = "<!-- Generated from the source by `python3 dev.py docs`. Do not edit. -->"
@@ -455,6 +456,10 @@ def errors_page() -> Blocks:
     for cls in (kvclient.KVError, *errors):
         yield f"## {cls.__name__}"
         yield from docstring_blocks(cls.__doc__)
+    yield "## Reasons"
+    yield "An error's `reason` equals one of these strings. Later versions may add others."
+    reasons = [(f"`{Reason[name]}`", text) for name, (_, text) in field_docs(Reason).items()]
+    yield table(("`reason`", "meaning"), reasons)
 
 
 # ---- the CLI -------------------------------------------------------------------------------------

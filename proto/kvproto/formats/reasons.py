@@ -27,7 +27,7 @@ class Reason(StrEnum):
     TOO_FEW_REPLICAS = "too_few_replicas"
     """The coordinator cannot reach enough replicas for the quorum."""
     TOO_FEW_IN_REGION = "too_few_in_region"
-    """Like TOO_FEW_REPLICAS, and the missing replicas are those of particular regions."""
+    """The coordinator cannot reach enough replicas in particular regions."""
     UNSUPPORTED_FLAGS = "unsupported_flags"
     """The node does not accept the request's flags, but a newer node may."""
     FOREIGN_CONTEXT = "foreign_context"
@@ -53,7 +53,7 @@ class Reason(StrEnum):
     LOGIN_FAILED = "login_failed"
     """The node has rejected the caller's identity."""
     WRONG_PASSWORD = "wrong_password"
-    """Like LOGIN_FAILED, and the cause is a wrong name or password."""
+    """The node has rejected the caller's name or password."""
     REQUEST_TOO_LARGE = "request_too_large"
     """The request exceeds gRPC's size limit. The status looks transient, but no retry can help."""
 
