@@ -83,13 +83,13 @@ def each_fault_once(recorder):
         await progress(driving)
         for action, *arguments in [
             (cluster.kill, "n1"),
-            (cluster.start, "n1"),
+            (cluster.revive, "n1"),
             (cluster.pause, "n2"),
             (cluster.resume, "n2"),
             (cluster.partition, "halves"),
             (cluster.heal,),
             (cluster.wipe, "n3"),
-            (cluster.start, "n3"),
+            (cluster.revive, "n3"),
             (cluster.change, "add n5"),
         ]:
             recorder.fault(" ".join([action.__name__, *arguments]))

@@ -102,7 +102,7 @@ def _restarted(trial: Trial, rounds: int) -> None:
                 cluster.kill(victim)
 
             trial.play(cluster, others, 10, kill)
-            trial.play(cluster, others, 0, partial(cluster.start, victim))
+            trial.play(cluster, others, 0, partial(cluster.revive, victim))
             trial.play(cluster, cluster.ids, 15)
 
 

@@ -96,7 +96,7 @@ class Revive(Step):
         if world.layout.away[self.node] == "paused":
             world.cluster.resume(self.node)
         else:
-            world.cluster.start(self.node)
+            world.cluster.revive(self.node)
 
     def update_layout(self, layout):
         del layout.away[self.node]
@@ -119,7 +119,7 @@ class Wipe(Step):
         world.model.disturb()
         _expect_empty_store(world, self.node)
         world.cluster.wipe(self.node)
-        world.cluster.start(self.node)
+        world.cluster.revive(self.node)
 
     def update_layout(self, layout):
         layout.wiped = self.node
@@ -139,7 +139,7 @@ class KillAll(Step):
     def run(self, world):
         world.model.disturb()
         world.cluster.kill(*world.layout.members)
-        world.cluster.start(*world.layout.members)
+        world.cluster.revive(*world.layout.members)
 
 
 @step(per_round=1)

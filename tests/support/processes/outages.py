@@ -149,7 +149,7 @@ class Rig:
             self.cluster.wipe(VICTIM)
             self.allowed_errors += _LOST_STORE
         began = time.monotonic()
-        self.cluster.start(VICTIM)
+        self.cluster.revive(VICTIM)
         if converge:
             self.wait_converged()
             self.converged_after_s = time.monotonic() - began

@@ -222,7 +222,7 @@ def _write_ballast(cluster: Cluster) -> None:
 def _wiped(cluster: Cluster, name: str) -> Iterator[None]:
     _write_ballast(cluster)
     cluster.wipe(name)
-    cluster.start(name)
+    cluster.revive(name)
     yield
 
 
@@ -230,7 +230,7 @@ def _wiped(cluster: Cluster, name: str) -> Iterator[None]:
 def _long_absent(cluster: Cluster, name: str) -> Iterator[None]:
     cluster.kill(name)
     _write_ballast(cluster)
-    cluster.start(name)
+    cluster.revive(name)
     yield
 
 
