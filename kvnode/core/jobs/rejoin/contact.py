@@ -30,6 +30,8 @@ _FIRST_PAUSE_US, _LONGEST_PAUSE_US = 20_000, 500_000
 """The pause between two requests to a peer doubles from the first value to the second."""
 _PEERS_AT_FULL_RATE = 8
 """With more awaited peers than this, the pauses grow, so that the total rate stays the same."""
+_LONGEST_BACKOFF_US = 30_000_000
+"""The most that slow responses add to a pause."""
 
 
 class ContactCheck:
@@ -100,15 +102,26 @@ class ContactCheck:
     def _await(self, peer: NodeNumber) -> Steps[None]:
         pause_us = _FIRST_PAUSE_US
         while True:
+            began = self._runner.tick.now
             self._awaited[peer] = report = yield from self._request_report(peer)
             if report is not None and self._is_clear(report):
                 del self._awaited[peer]
             self._update()
             if peer not in self._awaited:
                 return
-            crowding = 1 + len(self._awaited) // _PEERS_AT_FULL_RATE
-            yield Sleep(self._runner.tick.now + pause_us * crowding)
+            now = self._runner.tick.now
+            yield Sleep(now + self._stretched(pause_us, response_us=now - began))
             pause_us = min(2 * pause_us, _LONGEST_PAUSE_US)
+
+    def _stretched(self, pause_us: int, *, response_us: int) -> int:
+        """Lengthen a pause if many peers are awaited, so that about one request is in flight.
+
+        Overloaded nodes suspect each other, so their reports do not become clear. At a fixed rate,
+        the requests of a large cluster would keep it overloaded.
+        """
+        crowding = len(self._awaited) // _PEERS_AT_FULL_RATE
+        backoff_us = min(response_us * crowding * _PEERS_AT_FULL_RATE, _LONGEST_BACKOFF_US)
+        return pause_us * (1 + crowding) + backoff_us
 
     def _request_report(self, peer: NodeNumber) -> Steps[ContactReport | None]:
         supports = self._replica.peer_levels.supports

@@ -90,3 +90,13 @@ def test_a_cluster_in_full_contact_requests_no_reports():
     cluster.sent.clear()
     cluster.advance(30)
     assert not cluster.messages(ContactRequest)
+
+
+def test_a_node_backs_off_from_many_slow_peers_and_still_becomes_ready():
+    cluster = started(18)
+    cluster.hold(lambda sender, _, message: sender == 1 and isinstance(message, ContactRequest))
+    cluster.restart(1)
+    assert unready(cluster, after_s=10) == [1]
+    assert len(cluster.held) == 17
+    cluster.release()
+    assert unready(cluster, after_s=25) == []
