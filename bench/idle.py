@@ -29,7 +29,7 @@ from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
 from kvproto.transport.stream import call_unary
 
-_UP_S = 180.0
+_UP_S = 300.0
 _SETTLE_S = 7.0
 """How long a new cluster gets for its first anti-entropy round and status reports."""
 _BETWEEN_S = 3.0

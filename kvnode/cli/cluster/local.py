@@ -79,6 +79,10 @@ _REFUSES_S = 1.5
 """Seconds between status checks of nodes that are not ready yet. If all of them reject requests in
 two consecutive checks, the CLI stops waiting.
 """
+_REFUSES_PER_NODE_S = 0.3
+"""The same for each of many nodes that start together. New nodes reject requests until they have
+reached their peers, which takes longer the more of them share the CPUs.
+"""
 _DELAY_S = 5.0
 """Seconds to wait for a node before reporting why it is not ready yet."""
 _READY_POLL_S = 0.02
@@ -315,7 +319,8 @@ class LocalCluster:
             timeout_s = max(READY_TIMEOUT_S, _START_S * len(waiting))
         failed: dict[str, str] = {}
         deadline = time.monotonic() + timeout_s
-        next_poll, refused = time.monotonic() + _REFUSES_S, False
+        check_s = max(_REFUSES_S, _REFUSES_PER_NODE_S * len(waiting))
+        next_poll, refused = time.monotonic() + check_s, False
         report_at = time.monotonic() + _DELAY_S
         report_once, refills = cache(on_delay), {node.id: 0 for node in waiting}
         while waiting and time.monotonic() < deadline:
@@ -337,7 +342,7 @@ class LocalCluster:
                 reasons = self._refusals(waiting)
                 if refused and len(reasons) == len(waiting):
                     return failed | reasons
-                next_poll, refused = time.monotonic() + _REFUSES_S, len(reasons) == len(waiting)
+                next_poll, refused = time.monotonic() + check_s, len(reasons) == len(waiting)
         for node in waiting:
             why = node.why_not_ready() or "no response"
             failed[node.id] = f"not ready after {timeout_s:.0f} s: {why}; see {node.log}"

@@ -16,7 +16,10 @@ from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.node_files import exit_reason
 
 REJOIN_S = 3.0
-_POLL_S = 0.05
+_LINK_S = 0.03
+"""Seconds to wait for each link between many nodes that start together."""
+_POLL_S = 0.02
+"""The pause between two checks, for each node that is not ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +57,9 @@ def wait_started(
             rejoining[name] = why or rejoining.get(name, "it does not respond")
 
     failed = cluster.wait_ready(names, on_ready=check, on_delay=on_delay)
-    deadline = time.monotonic() + REJOIN_S
+    deadline = time.monotonic() + max(REJOIN_S, _LINK_S * len(rejoining) ** 2)
     while rejoining and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_S * len(rejoining))
         for name in [*rejoining]:
             check(name)
     for name in [*rejoining]:
