@@ -5,7 +5,7 @@ connection. Objects that own any of these are paused just before the fork and re
 The child keeps the parent's objects alive and never closes them: a garbage-collected event loop
 would unregister its sockets from the selector that the parent still uses.
 
-A server that forks in C, such as uWSGI, runs no hooks. Every call therefore begins with
+A server that forks in C, such as uWSGI, may run no hooks. Every call therefore begins with
 `notice_fork`, which renews the objects if the process id has changed.
 
 Invariants:
@@ -15,7 +15,9 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -53,6 +55,22 @@ def notice_fork() -> None:
         with _renewing.setdefault(pid, threading.RLock()):
             if pid != _pid:
                 _in_child()
+
+
+def warn_of_unsafe_forks() -> None:
+    """Log a warning if a background thread in this process can deadlock its children.
+
+    By default, uWSGI's master forks without taking the GIL. If another thread holds the GIL at that
+    moment, the worker waits for it forever, before any Python code could intervene.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "masterpid") or uwsgi.masterpid() != os.getpid():
+        return
+    if not uwsgi.opt.get("py-call-uwsgi-fork-hooks"):
+        logging.getLogger("kvclient").warning(
+            "kvclient runs a thread in uWSGI's master process, so a new worker can hang: "
+            "start uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"
+        )
 
 
 def in_this_process(close: Callable[[], None]) -> Callable[[], None]:

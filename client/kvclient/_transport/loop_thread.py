@@ -29,7 +29,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from kvclient._base.forks import ForkAware, leave, notice_fork, survive
+from kvclient._base.forks import ForkAware, leave, notice_fork, survive, warn_of_unsafe_forks
 from kvclient._base.threads import Waiter
 from kvclient.errors import KVError, Timeout, Uncertain
 from kvproto.process.native import native_lock, native_selector, start_native_thread
@@ -122,6 +122,7 @@ class LoopThread:
     """An event loop in a daemon thread."""
 
     def __init__(self) -> None:
+        warn_of_unsafe_forks()
         self.users = 0
         self._submitted: deque[Callable[[], object]] = deque()
         self._drained = 0

@@ -24,7 +24,7 @@ _GUNICORN = "-m gunicorn application:wsgi -b fd://{fd} -t 0 --no-control-socket"
 _CELERY = "-m celery -A in_celery worker -c 2 --without-mingle --without-gossip --without-heartbeat"
 _UWSGI = (
     "-c __import__('pyuwsgi').run() --module application:wsgi --http-socket fd://{fd} --master "
-    "--processes 2 --enable-threads --die-on-term --need-app"
+    "--processes 2 --enable-threads --py-call-uwsgi-fork-hooks --die-on-term --need-app"
 )
 _ROWS = {  # Python's arguments, and the number of concurrent jobs
     "gunicorn-sync": (f"{_GUNICORN} -w 2 --preload", 2),
@@ -108,3 +108,22 @@ def test_application_survives_a_node_and_exits_cleanly(survivors, tmp_path, row)
         lines = log.read_text().splitlines()
         assert [x for x in lines if _COMPLAINT.search(x) and not _UNRELATED.search(x)] == []
         assert all(db.keyspace("django").get(f"django::1:{row}:{name}") for name in "ab")
+
+
+@pytest.mark.skipif(find_spec("pyuwsgi") is None, reason="pyuwsgi needs Linux on x86-64")
+@pytest.mark.parametrize("option", ["", "--py-call-uwsgi-fork-hooks"])
+def test_client_warns_in_a_uwsgi_master_that_forks_without_hooks(survivors, tmp_path, option):
+    (tmp_path / "preloaded.py").write_text(
+        f"import kvclient, os\nkvclient.Client({survivors.seeds!r}, timeout=60).ping()\nos._exit(0)"
+    )
+    arguments = f"--module preloaded --http-socket 127.0.0.1:0 --master --need-app {option}"
+    ended = subprocess.run(
+        [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", *arguments.split()],
+        cwd=tmp_path,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    )
+    assert ("--lazy-apps" in ended.stderr) == (not option)
