@@ -80,8 +80,8 @@ _REFUSES_S = 1.5
 two consecutive checks, the CLI stops waiting.
 """
 _REFUSES_PER_NODE_S = 0.3
-"""The same for each of many nodes that start together. New nodes reject requests until they have
-reached their peers, which takes longer the more of them share the CPUs.
+"""The minimum interval between those checks, in seconds per starting node. New nodes reject
+requests until they have reached their peers, which takes longer when many share the CPUs.
 """
 _DELAY_S = 5.0
 """Seconds to wait for a node before reporting why it is not ready yet."""

@@ -31,7 +31,7 @@ _FIRST_PAUSE_US, _LONGEST_PAUSE_US = 20_000, 500_000
 _PEERS_AT_FULL_RATE = 8
 """With more awaited peers than this, the pauses grow, so that the total rate stays the same."""
 _LONGEST_BACKOFF_US = 30_000_000
-"""The most that slow responses add to a pause."""
+"""The maximum time that a slow response adds to the next pause."""
 
 
 class ContactCheck:
@@ -116,8 +116,8 @@ class ContactCheck:
     def _stretched(self, pause_us: int, *, response_us: int) -> int:
         """Lengthen a pause if many peers are awaited, so that about one request is in flight.
 
-        Overloaded nodes suspect each other, so their reports do not become clear. At a fixed rate,
-        the requests of a large cluster would keep it overloaded.
+        Overloaded nodes suspect each other, so their reports keep showing missing links. If a large
+        cluster repeated its requests at a fixed rate, they would keep it overloaded.
         """
         crowding = len(self._awaited) // _PEERS_AT_FULL_RATE
         backoff_us = min(response_us * crowding * _PEERS_AT_FULL_RATE, _LONGEST_BACKOFF_US)
